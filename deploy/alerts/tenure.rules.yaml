@@ -292,6 +292,14 @@ groups:
           next: "tenure status"
           runbook_url: "http://127.0.0.1:8322/#/runbook/TenureLimitNearlyReached"
 
+      - alert: TenureKeysRejected
+        expr: max by (cluster, namespace, job) (tenure_new_keys_rejected unless on (cluster, namespace, job, instance) tenure:node_behind) == 1
+        labels: {severity: critical}
+        annotations:
+          summary: "outage: the dedup log is full, and new keys are rejected"
+          next: "tenure status"
+          runbook_url: "http://127.0.0.1:8322/#/runbook/TenureKeysRejected"
+
       # A tenant's request quota is the remedy, so its rejections do not count. A burst of up to ten minutes raises no alert.
       - alert: TenureOverloaded
         expr: >-

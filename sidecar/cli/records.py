@@ -69,7 +69,7 @@ async def list_(
             help=f"Only records in this state: {', '.join(State)}. 'unknown' selects those in doubt.",
         ),
     ] = None,
-    limit: Limit = 0,
+    limit: Limit = 10_000,  # All keys may not fit the memory of a voter's container, where this often runs.
     everywhere: AllTenants = False,
 ) -> None:
     """List idempotency records, without their results."""
@@ -162,8 +162,11 @@ async def _expand(target: Target, key: str) -> str:
         # Few records are in doubt, so search those first.
         for state in (dedup_pb2.RECORD_STATE_UNKNOWN, dedup_pb2.RECORD_STATE_UNSPECIFIED):
             request = dedup_pb2.ListRecordsRequest(tenant=target.tenant, prefix="" if is_hidden else start, state=state)
-            records = await calls.fetch_all(target, request, "records")
-            found = [each.key for each in records if short_keys.matches(key, each.tenant, each.key)]
+            async with target.channel() as channel:
+                pages = calls.fetch_pages(target, request, "records", channel)
+                found = [
+                    each.key async for page in pages for each in page if short_keys.matches(key, each.tenant, each.key)
+                ]
             if len(found) > 1:
                 raise UsageError(f"{key} matches several records", todo="explain with -o wide prints the whole key")
             if found:

@@ -294,6 +294,7 @@ class SqliteLogStore:
             connection.execute("INSERT INTO state VALUES (1, ?, ?)", (zlib.crc32(body), body))
         finally:
             connection.close()
+        sync_folder(self._folder)  # The watermark's name must be durable before the database's.
         os.rename(draft, self._path)
         sync_folder(self._folder)
 
@@ -302,7 +303,8 @@ class SqliteLogStore:
 
         Part of the store was deleted, and starting with an empty log would hide the loss.
         """
-        if self._watermark_path.exists() and self._read_watermark() > 0:
+        is_marked = self._watermark_path.exists() and self._watermark_path.stat().st_size  # A crash can leave it empty.
+        if is_marked and self._read_watermark() > 0:
             raise corruption_error(
                 self._path, f"the file is missing, but {self._watermark_path.name} shows that it held entries"
             )

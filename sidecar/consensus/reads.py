@@ -57,6 +57,7 @@ class Reads:
         self._asked_leader: tuple[str | None, int] = (None, 0)
         self._ask_again_s = 0.0  # after the leader rejects a request, the earliest time to retry
         self.count = 0
+        self.waits_for_database: Callable[[], bool] = lambda: False
 
     # ---- requests and responses ------------------------------------------------------------------------------------
 
@@ -158,10 +159,12 @@ class Reads:
                 # A follower's request (no ``done``) need not wait here, because the follower applies the entry itself.
                 if index <= applied or read.done is None:
                     self._end(read, index)
-                elif read.deadline_s < now:
-                    self._end(read, _FAILED)
-                else:
+                elif read.deadline_s >= now:
                     waiting.append((index, read))
+                elif self.waits_for_database():  # As with a slow sync, only the caller's timeout ends the wait.
+                    waiting.append((index, msgspec.structs.replace(read, deadline_s=self._deadline_s())))
+                else:
+                    self._end(read, _FAILED)
             self._applying = waiting
         self._expire(now)
 

@@ -22,7 +22,7 @@ _LIVE_ADVICE = "Settle keys in doubt, and give the nodes more memory. With enoug
 KEY_LIMITS = {
     "record_disk_bytes": (
         "the share of the smallest voter's disk for stored keys",
-        "Enlarge that volume, or free space on it. Capacity grows once every voter has reported its disk.",
+        "Enlarge the smallest voter's volume, or free space on it, and start any voter that is down.",
     ),
     "records": ("limits_records_max", "Raise or remove that setting on every node."),
     "record_bytes": ("limits_record_bytes_max", "Raise or remove that setting on every node."),

@@ -195,10 +195,16 @@ def test_unreadable_config_file_is_reported(tmp_path: Path, content: str | None)
 
 def test_limit_settings_match_state_machine_limits() -> None:
     raised = {"starts_per_second_max": 2_000, "step_bytes_max": 384 << 20}
-    raised |= {"records_max": 1_500_000, "record_bytes_max": 600_000_000, "waiters_max": 500_000}
+    raised |= {"live_records_max": 1_500_000, "live_record_bytes_max": 600_000_000, "waiters_max": 500_000}
+    raised |= {"records_max": 1 << 40, "record_bytes_max": 1 << 40}
     assert Settings().limits == Limits(**raised)
     named = {name.removeprefix("limits_") for name in SETTINGS if name.startswith("limits_")}
-    assert named == set(Limits.__struct_fields__)
+    assert set(Limits.__struct_fields__) ^ named == {
+        "live_records_max",
+        "live_record_bytes_max",
+        "record_disk_bytes_max",
+    }
+    assert Settings(limits_records_max=9_000_000).limits.live_records_max == 9_000_000
     assert Settings(limits_sessions_max=7).limits == Limits(sessions_max=7, **raised)
 
 

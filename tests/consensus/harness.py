@@ -187,6 +187,7 @@ class ListApplication:
         self.applied = msgspec.msgpack.decode(payload, type=list[bytes])
         self.indexes.clear()
         self.restored += 1
+        self.sealed = SealedRows(0, [])
 
     def digest(self) -> str:
         return self.capture().digest()

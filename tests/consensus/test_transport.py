@@ -1313,11 +1313,11 @@ def test_handshake_cancelled_before_start_closes_socket(run: Run) -> None:
         async with transport() as (one, _):
             accepted, theirs = socket.socketpair()
             one._start_inbound(accepted)
-            (greeting,) = one._pending_handshakes.values()
+            ((connection, greeting),) = one._pending_handshakes.items()
             greeting.cancel()
             await eventually(greeting.done)
-            await asyncio.sleep(0)
-            assert accepted.fileno() == -1 and not one._connections
+            await eventually(lambda: connection not in one._connections)
+            assert accepted.fileno() == -1
             theirs.close()
 
     run(scenario())

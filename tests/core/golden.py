@@ -61,6 +61,7 @@ from sidecar.core.kernel import costs, field_bounds, results
 from sidecar.core.kernel.events import Event
 from sidecar.core.kernel.levels import RELEASES
 from sidecar.core.machine import Machine
+from sidecar.sealed_rows import Found
 from tests.core.derived import check_derived, restored
 
 HIDDEN = {"revision", "cluster_ms", "wall_ms", "message"}
@@ -579,7 +580,9 @@ class Scenario:
             "session": lambda: [machine.session(self.id(word))],
             "sessions": lambda: [row.session for row in machine.sessions(tenant, self.id(after), limit)],
             "record": lambda: [machine.record(tenant, word)],
-            "records": lambda: [row.key for row in machine.records(tenant, word, after, limit, state(line))],
+            "records": lambda: [
+                row.key for row in machine.plan_page(tenant, word, after, limit, state(line)).finish(Found([])).records
+            ],
             "deadline": lambda: [f"deadline {machine.next_deadline_ms()}"],
             "counts": lambda: [
                 " ".join(f"{name}={count}" for name, count in machine.counts().items() if count) or "nothing"

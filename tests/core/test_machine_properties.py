@@ -17,6 +17,7 @@ from sidecar.core import commands as c
 from sidecar.core.kernel import results
 from sidecar.core.kernel.events import Event, Kind
 from sidecar.core.machine import Machine
+from sidecar.sealed_rows import Found
 from tests.core.derived import check_derived
 from tests.core.model import Model, Outcome
 
@@ -408,7 +409,7 @@ class AgainstModel(RuleBasedStateMachine):
         }
         records = {
             row.key: (row.state.name, row.attempt, row.owner, row.result, row.expires_ms)
-            for row in machine.records(TENANT, "", "", 10_000, None)
+            for row in machine.plan_page(TENANT, "", "", 10_000, None).finish(Found([])).records
         }
         assert records == {
             key: (row.state, row.attempt, row.owner, row.result, row.expires_ms) for key, row in model.records.items()

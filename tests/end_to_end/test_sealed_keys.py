@@ -15,6 +15,7 @@ pytestmark = pytest.mark.process
 
 KEYS = names(600)
 LATER = names(600, "later")
+LARGE = 20_000
 SHORT_LOG = {"snapshot_entries": 100}
 
 
@@ -34,9 +35,9 @@ def split(nodes):
 
 
 def flip_bit_in_result(node, key):
-    content = bytearray(database_of(node).read_bytes())
-    content[content.index(result_of(key))] ^= 1
-    database_of(node).write_bytes(content)
+    with database_of(node).open("r+b") as file:
+        file.seek(file.read().index(result_of(key)))
+        file.write(b"s")  # instead of the "r" that starts a result
 
 
 @pytest.mark.gate
@@ -122,11 +123,12 @@ async def test_damaged_node_answers_nothing_wrong_and_heals(tmp_path, victim):
             await take_snapshot(node)
             damaged = database_of(node)
             flip_bit_in_result(node, KEYS[5])
-            await keys.store(LATER[:1])  # A write empties SQLite's caches.
+            await keys.store(LATER, size=LARGE)  # They push the intact page out of SQLite's caches.
             await written(node)
-            await keys.store(LATER[1:])
-            await eventually(lambda: "checksum is wrong" in node.log.read_text(), 2 * WAIT_S)
-            await keys.expect_stored(KEYS + LATER)
+            assert (await keys.get(KEYS[5])).result == result_of(KEYS[5])
+            assert "checksum is wrong" in node.log.read_text()
+            await keys.expect_stored(KEYS)
+            await keys.expect_stored(LATER, size=LARGE)
         await all_ready(nodes)
         await eventually(lambda: not damaged.exists(), WAIT_S)
 

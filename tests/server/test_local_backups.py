@@ -12,11 +12,16 @@ from tests.consensus.harness import Cluster
 
 async def start_backup(cluster, host, monkeypatch):
     """Return a task that has begun a backup of ``host``. Its result is the list of the captured payloads."""
-    monkeypatch.setattr(runtime.backup, "encode_backup", lambda capture, *_: capture.state.items)
+    monkeypatch.setattr(runtime.backup, "encode_backup", lambda capture, *_: iter(capture.state.items))
     parts = object.__new__(runtime.Runtime)
     parts.node, parts.clock = host.node, cluster.clock
     parts.settings = SimpleNamespace(cluster_id="c", node_id=host.name)
-    task = asyncio.create_task(parts.backup())
+    parts.proposer = SimpleNamespace(machine=host.application)
+
+    async def collect():
+        return [block async for block in parts.backup()]
+
+    task = asyncio.create_task(collect())
     await asyncio.sleep(0)
     return task
 

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import asyncio
+from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
 import pytest
 
+from sidecar.config.settings import Settings
 from sidecar.observability.metrics import Metrics
 from sidecar.server import scheduled_backups
 from sidecar.server.scheduled_backups import ScheduledBackups
@@ -21,11 +23,16 @@ HOUR_MS = 3_600_000
 class Node:
     """Stands for the runtime of a sidecar."""
 
-    def __init__(self) -> None:
+    def __init__(self, data_dir: Path) -> None:
         self.now_ms = 1_800_000_000_000
-        self.settings = SimpleNamespace(cluster_id="prod", node_id="n1", backup_every_ms=HOUR_MS, backups_kept=2)
+        self.settings = Settings(
+            cluster_id="prod", node_id="n1", backup_every_ms=HOUR_MS, backups_kept=2, data_dir=data_dir
+        )
+        self.keys = SimpleNamespace(total=0)
         self.clock = SimpleNamespace(wall_ms=lambda: self.now_ms)
-        self.machine = SimpleNamespace(cluster_identity="ours", is_restored_cluster=lambda: False)
+        self.machine = SimpleNamespace(
+            cluster_identity="ours", is_restored_cluster=lambda: False, usage={"record_disk_bytes": self.keys}
+        )
         self.proposer = SimpleNamespace(read_barrier=self.read_barrier, machine=self.machine)
         self.node = SimpleNamespace(cluster_identity=lambda: "ours")
         self.metrics = Metrics()
@@ -39,18 +46,19 @@ class Node:
     async def read_barrier(self, timeout_ms: int) -> Any:
         return SimpleNamespace(message=self.no_quorum) if self.no_quorum else None
 
-    async def backup(self) -> list[bytes]:
-        return [header(), b"state at ", str(self.now_ms).encode()]
+    async def backup(self):
+        for block in (header(), b"state at ", str(self.now_ms).encode()):
+            yield block, 0.0
 
     def warned(self) -> list[str]:
         return [said for warnings in self.warnings for said in warnings()]
 
 
 @pytest.fixture
-def node(monkeypatch: pytest.MonkeyPatch) -> Node:
+def node(monkeypatch: pytest.MonkeyPatch, tmp_path_factory: pytest.TempPathFactory) -> Node:
     monkeypatch.setattr(scheduled_backups, "POLL_S", 0.001)
     monkeypatch.setattr(scheduled_backups, "RETRY_S", 0.001)
-    return Node()
+    return Node(tmp_path_factory.mktemp("data"))
 
 
 def names(folder: Path) -> list[str]:
@@ -99,7 +107,7 @@ async def test_only_own_backups_count_and_are_deleted(tmp_path: Path, node: Node
     deleted = {of_older_release: header(cluster_identity=""), f"{of_older_release}.0123abcd.part": b""}
     for name, content in (kept | deleted).items():
         (tmp_path / name).write_bytes(content)
-    node.settings.backups_kept = 1
+    node.settings = replace(node.settings, backups_kept=1)
     task = asyncio.create_task(ScheduledBackups(node, tmp_path).run())
     await eventually(lambda: of_older_release not in names(tmp_path))
     task.cancel()
@@ -126,4 +134,16 @@ async def test_only_a_predecessor_causes_a_warning(tmp_path: Path, node: Node) -
         await eventually(lambda name=name: node.warned()[0].endswith(f"/{name}"))
         (tmp_path / name).unlink()
     await eventually(lambda: not node.warned())
+    task.cancel()
+
+
+async def test_backup_leaves_the_data_disk_to_the_node(tmp_path, node, monkeypatch):
+    free = SimpleNamespace(free_bytes=5 * 10**9)
+    monkeypatch.setattr(scheduled_backups, "disk_space", lambda _: free)
+    node.keys.total = 10**9
+    task = asyncio.create_task(ScheduledBackups(node, tmp_path).run())
+    await eventually(node.warned)
+    assert "put backup_dir on another disk" in node.warned()[0] and not names(tmp_path)
+    free.free_bytes *= 2
+    await eventually(lambda: names(tmp_path) and not node.warned())
     task.cancel()

@@ -8,15 +8,16 @@ from types import SimpleNamespace
 import pytest
 
 from sidecar.cli.app import run
+from sidecar.config.settings import Settings
 from sidecar.consensus.snapshots import SIZE_BYTES_MAX
-from sidecar.core.commands import Limits
-from sidecar.core.kernel.levels import latest_defaults
+from sidecar.core.coordination.record_rows import RECORD_OVERHEAD_BYTES, disk_size_of
+from sidecar.core.coordination.record_space import limit_for_keys
 from sidecar.duties.vitals import cgroup_bounds
 from sidecar.server import sizing
 from sidecar.server.sizing import disk_needed, memory_needed, snapshot_bytes
 from tests.support.sidecars import ROOT
 
-LIMITS = latest_defaults(Limits)
+LIMITS = Settings().limits
 
 
 def test_full_default_limits_fit_a_snapshot() -> None:
@@ -25,9 +26,18 @@ def test_full_default_limits_fit_a_snapshot() -> None:
 
 def test_manual_states_what_full_default_limits_need() -> None:
     manual = (ROOT / "docs/operate/runbook-sidecars.md").read_text()
-    memory = [memory_needed(LIMITS, LIMITS.records_max, has_peers=each) for each in (True, False)]
-    for size in (*memory, disk_needed(LIMITS)):
+    memory = [memory_needed(LIMITS, LIMITS.live_records_max, has_peers=each) for each in (True, False)]
+    for size in (*memory, sizing.LOG_AND_SNAPSHOTS_BYTES_MAX):
         assert f"{size / 1e9:.1f} GB" in manual
+
+
+def test_manual_states_how_many_keys_a_disk_holds():
+    manual = (ROOT / "docs/operate/runbook-sidecars.md").read_text()
+    assert "5 GiB hold 2 million, and 55 GB hold 30 million" in manual
+    key_bytes = disk_size_of("k" * 36, RECORD_OVERHEAD_BYTES + 36 + 32 + 100)
+    for disk_bytes, keys in ((5 << 30, 2e6), (55e9, 30e6)):
+        assert keys < limit_for_keys(sizing.record_capacity(int(disk_bytes))) * 15 / 16 / key_bytes < 1.2 * keys
+    assert disk_needed(LIMITS) <= sizing.LOG_AND_SNAPSHOTS_BYTES_MAX
 
 
 def test_small_disk_is_reported(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -21,7 +21,7 @@ from tenure.v1 import (
     watch_pb2_grpc,
 )
 
-from sidecar.config.settings import Settings
+from sidecar.config.settings import SETTINGS, Settings
 from sidecar.core.commands import Limits
 from sidecar.dev.ports import free_ports
 from sidecar.server.assembly import Assembly
@@ -39,6 +39,7 @@ class Sidecar:
         self.node_id = node_id
         peers = {peer: f"127.0.0.1:{port}" for peer, port in ports.items()}
         bounds = {f"limits_{name}": getattr(limits, name) for name in limits.__struct_fields__}
+        bounds = {name: value for name, value in bounds.items() if name in SETTINGS}
         self.settings = Settings(
             node_id=node_id,
             cluster_id=CLUSTER,

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from sidecar.core.commands import Limits
+from sidecar.config.settings import SETTINGS
 from sidecar.core.jobs.reasons import ParsedReason, WaitCause, Why, add_not_done, parse, split_not_done, write
 from sidecar.core.jobs.repeats import Obstacle
 from sidecar.scheduling import misfires
@@ -65,7 +65,7 @@ def test_not_done_effect_count_round_trips_through_reason_text(stored: str, befo
 @pytest.mark.parametrize("why", Why)
 def test_every_keyword_has_words(why: Why) -> None:
     assert why in WORDS
-    settings = {f"limits_{name}" for name in Limits.__struct_fields__}  # A limit's message must name its setting.
+    settings = {name for name in SETTINGS if name.startswith("limits_")}  # A limit's message must name its setting.
     assert set(re.findall(r"\w*_\w*", describe(parse(write(why))))) <= settings
 
 

@@ -21,7 +21,7 @@ voters:
   resources:
     requests: {cpu: 250m, memory: 512Mi}  # for about 400 agent pods; see docs/operate/scale.md#size-the-voters
     limits: {memory: 13Gi}  # holds a state that fills all default limits. A CPU limit would delay heartbeats
-  storage: {size: 5Gi, className: ""}
+  storage: {size: 5Gi, className: ""}  # holds 2 million small keys; see docs/operate/runbook-sidecars.md#memory-and-disk
   # A second volume for daily backups. Decide at installation. Default size: the release's current one, or else 15Gi.
   backups: {enabled: false, size: "", className: ""}
   spread:

@@ -130,7 +130,7 @@ class SqliteDatabase:
                 self._release(connection)
         except apsw.Error as error:
             raise self._translate(error) from error
-        except (msgspec.MsgspecError, UnicodeError) as error:
+        except (msgspec.MsgspecError, TypeError, ValueError) as error:  # A misplaced page can hold any values.
             raise self.describe_damage(f"a row cannot be read: {error}") from error
         except OSError as error:
             raise access_error(self.path, error) from error
@@ -311,8 +311,8 @@ class SqliteDatabase:
             last = connection.execute(find_last, {"after": after}).get or b""
             found = connection.execute(tally, _bind(moment) | {"after": after, "last": last}).get
             lines = msgspec.json.decode(found, type=list[tuple[int, int, int]])
-        if last and last <= after:
-            raise self.describe_damage("its keys are out of order")
+            if last and last <= after:
+                raise self.describe_damage("its keys are out of order")
         return {until_ms: (count, checksums) for until_ms, count, checksums in lines}, last
 
 

@@ -28,13 +28,8 @@ NEW_KEY_MAX = {
     "live_record_bytes": _NEW_KEY_BYTES_MAX,
     "record_disk_bytes": disk_size_of("k" * KEY_BYTES_MAX, _NEW_KEY_BYTES_MAX),
 }
-_KEYS_REJECTED = "New keys leave an eighth of that limit to the effects of accepted work"
-_REMEDY = "Raise the limit on every node, or give keys a shorter retention"
-_REMEDIES = {
-    "record_disk_bytes": "Enlarge the smallest voter's disk, or give keys a shorter retention",
-    "live_records": "Raise limits_records_max and the memory on every node, or give keys a shorter retention",
-    "live_record_bytes": "Raise limits_record_bytes_max and the memory on every node, or store smaller results",
-}
+_KEYS_REJECTED = ". New keys leave an eighth of that limit to the effects of accepted work"
+_REMEDY = ". Raise the limit on every node, or give keys a shorter retention"
 
 
 def limit_for_keys(limit: int) -> int:
@@ -76,7 +71,8 @@ class RecordSpace:
         refusal = usage.refusal(tenant, growth, beside=usage.limit // EFFECTS_PART)
         if refusal is None or usage.exceeds_quota(tenant, growth):
             return refusal
-        return replace(refusal, message=f"{refusal.message}. {_KEYS_REJECTED}. {_REMEDIES.get(usage.kind, _REMEDY)}")
+        remedy = "" if self._context.has(Feature.SEALED_ROWS) else _REMEDY  # The services add a better one.
+        return replace(refusal, message=refusal.message + _KEYS_REJECTED + remedy)
 
 
 def _amounts(rows: int, size_bytes: int, disk_bytes: int) -> tuple[tuple[str, int], ...]:

@@ -20,6 +20,7 @@ from sidecar.sealed_rows import Found, Moment, Query, Row
 # Fetched rows stay after their apply, because responses read them again. These limits exceed what is read ahead.
 FETCHED_MAX = 16_384
 FETCHED_BYTES_MAX = 32 << 20
+WANTED_MAX = 1_024
 _ROW_OVERHEAD_BYTES = 400  # in memory
 
 
@@ -92,7 +93,7 @@ class SealedRows:
                 del self._reading[key]
 
     def can_read_ahead(self) -> bool:
-        return self._fetched_bytes <= FETCHED_BYTES_MAX
+        return self._fetched_bytes <= FETCHED_BYTES_MAX and len(self._wanted) < WANTED_MAX
 
     def remember(self, key: bytes, row: Row | None) -> None:
         """Note what the database has for a key."""

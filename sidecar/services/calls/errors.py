@@ -21,12 +21,14 @@ from enum import Enum, unique
 
 import grpc
 
+from sidecar.core.coordination.tenants import SEALED_KINDS
 from sidecar.core.kernel.commands import Limits
 from sidecar.core.kernel.results import Reason, Rejected
 from sidecar.proposer.outcomes import Failed, Failure, Outcome
 from sidecar.services.calls.rejection import ABOUT_ONE_TRY, ErrorRow
 from sidecar.services.calls.rejection import ApiError as ApiError
 from sidecar.services.calls.rejection import shorten as shorten
+from sidecar.text.warnings import KEY_LIMITS
 
 Code = grpc.StatusCode
 
@@ -232,6 +234,8 @@ def _explain_limit(message: str, facts: Mapping[str, str]) -> str:
     if name.startswith("share of "):
         return f"{message}. An operator can raise that quota: see `tenure tenant share --help`"
     message = message.replace(f"the limit {name} of", "the limit of")
+    if (kind := name.removesuffix("_max")) in SEALED_KINDS:
+        return f"{message}. {KEY_LIMITS[kind][1].removesuffix('.')}"
     if name in Limits.__struct_fields__:
         remedy = f"raise the setting limits_{name} on every node, or add memory if `tenure status` asks for it"
         return f"{message}. To allow more, {remedy}"

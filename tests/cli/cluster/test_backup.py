@@ -15,7 +15,7 @@ from msgspec.structs import replace
 from sidecar.cli.app import run
 from sidecar.consensus.log_store import SqliteLogStore
 from sidecar.consensus.ports import StoreIdentity
-from sidecar.consensus.snapshots import FileSnapshotStore, decode_backup, encode_header, new_hash
+from sidecar.consensus.snapshots import FileSnapshotStore, encode_header, new_hash, read_backup
 from sidecar.core.commands import Request, Stamp, Tick
 from sidecar.core.machine import Machine
 from sidecar.proposer.proposer import decode_snapshot
@@ -74,7 +74,7 @@ def test_backup_of_each_release_can_be_restored(tmp_path: Path, capsys: pytest.C
 
 
 def test_backup_of_a_lagging_node_is_dated_by_its_state(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    header, payload = decode_backup(KEPT, KEPT.read_bytes())
+    header, payload = read_backup(KEPT, io.BytesIO(KEPT.read_bytes()))
     content = encode_header(replace(header, wall_ms=NOW_MS)) + bytes(payload)
     file = tmp_path / "late.backup"
     file.write_bytes(content + new_hash(content).digest())
@@ -98,7 +98,7 @@ def test_restored_nodes_have_identical_state(tmp_path: Path, monkeypatch: pytest
 
 
 def test_restored_cluster_starts_at_backup_index(tmp_path: Path) -> None:
-    header, _ = decode_backup(KEPT, KEPT.read_bytes())
+    header, _ = read_backup(KEPT, io.BytesIO(KEPT.read_bytes()))
     assert run(["backup", "restore", str(KEPT)]) == 0
     with closing(SqliteLogStore(tmp_path / "data", StoreIdentity("again", "n2"), ("n1", "n2", "n3"))) as store:
         assert (store.commit_index, store.term) == (header.index, header.term)

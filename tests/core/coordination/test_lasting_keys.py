@@ -14,7 +14,7 @@ from tests.core.coordination.test_record_space import Tickets
 from tests.core.derived import check_derived
 from tests.core.job_world import DAY_MS, EPOCH_MS, WHO, World
 
-DEFAULTS = latest_defaults(c.Limits)
+DEFAULTS = as_of_level(10, latest_defaults(c.Limits))
 
 
 class Keys(World):

@@ -3,7 +3,8 @@
 from unittest.mock import patch
 
 from sidecar.core import commands as c
-from sidecar.core.coordination.tenants import FIXED_LIMITS, KINDS
+from sidecar.core.coordination.record_space import NEW_KEY_MAX, limit_for_keys
+from sidecar.core.coordination.tenants import FIXED_LIMITS, KINDS, SEALED_KINDS
 from sidecar.core.jobs.specification import Overlap
 from tests.core.job_world import DAY_MS, WHO
 from tests.deploy.alerts.fleet import JOB, scenario
@@ -11,6 +12,10 @@ from tests.deploy.alerts.hosts import stop_schedules
 from tests.deploy.alerts.jobs import campaign, keep_running
 from tests.deploy.alerts.recording import alert
 from tests.deploy.alerts.spending import set_budget
+
+KEYS_REJECTED = alert(
+    "KeysRejected", "critical", "outage: the dedup log is full, and new keys are rejected", "tenure status"
+)
 
 
 def add_waiting_session(fleet, name):
@@ -80,32 +85,41 @@ def fill_every_store(fleet):
 
 def full(kind, percent=100, **labels):
     scope = " for tenant t" if labels else ""
-    summary = f"the limit of {kind}{scope} is {percent}% full"
+    summary = f"the limit of {kind}{scope} is {percent:.4g}% full"
     return alert("LimitNearlyReached", "warning", summary, "tenure status", {"limit": kind, **labels})
 
 
 def expect_until_removed(fleet, alerts, undo):
     fleet.expect(after=4)
     fleet.expect(*alerts, after=2)
+    remove(fleet, undo)
+
+
+def remove(fleet, undo):
     for command in undo:
         fleet.do(command)
     fleet.expect(after=1)
 
 
-@scenario("LimitNearlyReached")
+@scenario("LimitNearlyReached", "KeysRejected")
 def every_limit_fills(fleet):
     undo, used = fill_every_store(fleet)
     limits = {KINDS[kind][0]: most for kind, most in used.items()}
     with patch.dict(FIXED_LIMITS, tokens_max=limits.pop("tokens_max")):
         fleet.do(c.SetLimits(limits=c.Limits(**limits)))
-        expect_until_removed(fleet, map(full, KINDS), undo)
+        fleet.expect(KEYS_REJECTED, after=2)
+        # New keys leave an eighth of a limit on records, which is filled too.
+        percents = {kind: 100 * used[kind] / limit_for_keys(used[kind]) for kind in NEW_KEY_MAX}
+        fleet.expect(KEYS_REJECTED, *(full(kind, percents.get(kind, 100)) for kind in KINDS), after=4)
+        remove(fleet, undo)
 
 
 @scenario("LimitNearlyReached")
 def every_quota_fills(fleet):
     undo, used = fill_every_store(fleet)
-    fleet.do(c.SetQuotas(tenant="t", most=tuple(sorted(used.items())), **WHO))
-    expect_until_removed(fleet, [full(kind, tenant="t") for kind in KINDS], undo)
+    kinds = sorted(KINDS.keys() - SEALED_KINDS)
+    fleet.do(c.SetQuotas(tenant="t", most=tuple((kind, used[kind]) for kind in kinds), **WHO))
+    expect_until_removed(fleet, [full(kind, tenant="t") for kind in kinds], undo)
 
 
 @scenario("LimitNearlyReached")

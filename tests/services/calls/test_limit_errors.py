@@ -1,4 +1,4 @@
-"""An error about a limit names a real setting or a quota's command, or says that the limit is fixed."""
+"""An error about a limit names a real setting, a quota's command or the disk, or says that the limit is fixed."""
 
 import ast
 import re
@@ -9,6 +9,7 @@ import pytest
 import sidecar.core
 from sidecar.config.settings import Settings
 from sidecar.core import commands as c
+from sidecar.core.coordination.tenants import QUOTA_KINDS
 from sidecar.core.kernel.context import reject_at_capacity
 from sidecar.core.kernel.levels import LEVEL
 from sidecar.core.kernel.results import Reason
@@ -21,15 +22,17 @@ from tests.core.job_world import WHO, World
 def check(text):
     names = re.findall(r"\w+_max\b", text)
     assert all(name in Settings.__annotations__ for name in names), text
-    assert names or "fixed" in text or "tenure tenant share" in text, text
+    assert names or "fixed" in text or "tenure tenant share" in text or "Enlarge the smallest" in text, text
 
 
 def test_every_store_and_quota_names_its_remedy():
     world = World(level=LEVEL)
-    world.do(c.SetQuotas(tenant="small", most=tuple((kind, 1) for kind in sorted(world.machine.usage)), **WHO))
+    quotas = sorted(world.machine.usage.keys() & set(QUOTA_KINDS))
+    world.do(c.SetQuotas(tenant="small", most=tuple((kind, 1) for kind in quotas), **WHO))
     for usage in world.machine.usage.values():
-        for tenant, growth, beside in (("t", 1, 10**12), ("small", 2, 0)):
-            check(errors.error_from_rejection(usage.refusal(tenant, growth, beside=beside)).message)
+        check(errors.error_from_rejection(usage.refusal("t", 1, beside=10**13)).message)
+    for kind in quotas:
+        check(errors.error_from_rejection(world.machine.usage[kind].refusal("small", 2)).message)
 
 
 def test_every_other_limit_of_the_core_names_its_remedy():

@@ -37,10 +37,7 @@ export interface IdempotentOptions<A extends unknown[] = never> {
    * name, and the texts and integers among the public fields of `this`.
    */
   payload?: (...args: A) => unknown;
-  /**
-   * How long to keep the result, at most 90 days. Defaults to 30 days. With the default, a full store can drop a result
-   * of over 256 bytes after a day. A repeat then rejects with `ResultNotKept`, and still does not call the function.
-   */
+  /** How long to keep the result, at most 90 days. Defaults to 30 days. */
   retention?: Duration;
   /**
    * With "unknown", the default, a crash leaves the key in doubt, and errors are judged like those of an `effect`.

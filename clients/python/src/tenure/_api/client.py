@@ -133,11 +133,7 @@ class IdempotentOptions(TypedDict, total=False):
     attributes of ``self``. To compare only the arguments, return a dict of them by name.
     """
     retention_ms: int | timedelta | None
-    """How long the result is kept after the call, in milliseconds, at most 90 days.
-
-    Defaults to 30 days. With the default, a full store can drop a result of over 256 bytes after a day. A repeat then
-    raises ResultNotKept, and still does not call the function.
-    """
+    """How long the result is kept after the call, in milliseconds, at most 90 days. Defaults to 30 days."""
     on_owner_loss: OwnerLoss | None
     """The outcome of a crash, a timeout or a broken connection. "unknown", the default, leaves the key in doubt.
 

@@ -387,8 +387,7 @@ class BeginRecordRequest(_message.Message):
     owner_loss: Global___OwnerLossPolicy.ValueType
     retention_ms: _builtins.int
     """The time to keep the record after its outcome is known, from 1,000 to 7,776,000,000 ms (90 days). Defaults to 30
-    days, or for a decorated effect without job scope, to at most a day after its occurrence's final success. With the
-    default, a full store can drop a result of over 256 bytes after a day, unless it is an effect's. The key stays.
+    days, or for a decorated effect without job scope, to at most a day after its occurrence's final success.
     """
     wait_ms: _builtins.int
     """The time to wait for the outcome if another attempt is running, in milliseconds. Limited by the call's deadline."""
@@ -801,6 +800,7 @@ class ListRecordsResponse(_message.Message):
     NEXT_PAGE_TOKEN_FIELD_NUMBER: _builtins.int
     READ_FIELD_NUMBER: _builtins.int
     next_page_token: _builtins.str
+    """Empty only on the last page. An earlier page can have fewer records than requested, or none."""
     @_builtins.property
     def records(self) -> _containers.RepeatedCompositeFieldContainer[Global___Record]:
         """Results are omitted. Use GetRecord to read a result."""

@@ -47,6 +47,7 @@ class _EventKindEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_EventKind.V
     EVENT_KIND_RECORD_OWNER_LOST: _EventKind.ValueType  # 23
     EVENT_KIND_RECORD_RESOLVED: _EventKind.ValueType  # 24
     EVENT_KIND_RECORD_FORGOTTEN: _EventKind.ValueType  # 25
+    """A finished key that belongs to no job expires without this event."""
     EVENT_KIND_JOB_APPLIED: _EventKind.ValueType  # 30
     EVENT_KIND_JOB_DELETED: _EventKind.ValueType  # 31
     EVENT_KIND_OCCURRENCE_CREATED: _EventKind.ValueType  # 40
@@ -92,6 +93,7 @@ EVENT_KIND_RECORD_FAILED: EventKind.ValueType  # 22
 EVENT_KIND_RECORD_OWNER_LOST: EventKind.ValueType  # 23
 EVENT_KIND_RECORD_RESOLVED: EventKind.ValueType  # 24
 EVENT_KIND_RECORD_FORGOTTEN: EventKind.ValueType  # 25
+"""A finished key that belongs to no job expires without this event."""
 EVENT_KIND_JOB_APPLIED: EventKind.ValueType  # 30
 EVENT_KIND_JOB_DELETED: EventKind.ValueType  # 31
 EVENT_KIND_OCCURRENCE_CREATED: EventKind.ValueType  # 40

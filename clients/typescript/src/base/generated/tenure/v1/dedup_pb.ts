@@ -353,8 +353,7 @@ export type BeginRecordRequest = Message<"tenure.v1.BeginRecordRequest"> & {
 
   /**
    * The time to keep the record after its outcome is known, from 1,000 to 7,776,000,000 ms (90 days). Defaults to 30
-   * days, or for a decorated effect without job scope, to at most a day after its occurrence's final success. With the
-   * default, a full store can drop a result of over 256 bytes after a day, unless it is an effect's. The key stays.
+   * days, or for a decorated effect without job scope, to at most a day after its occurrence's final success.
    *
    * @generated from field: optional int64 retention_ms = 7;
    */
@@ -838,6 +837,8 @@ export type ListRecordsResponse = Message<"tenure.v1.ListRecordsResponse"> & {
   records: Record[];
 
   /**
+   * Empty only on the last page. An earlier page can have fewer records than requested, or none.
+   *
    * @generated from field: string next_page_token = 2;
    */
   nextPageToken: string;

@@ -286,6 +286,8 @@ export enum EventKind {
   RECORD_RESOLVED = 24,
 
   /**
+   * A finished key that belongs to no job expires without this event.
+   *
    * @generated from enum value: EVENT_KIND_RECORD_FORGOTTEN = 25;
    */
   RECORD_FORGOTTEN = 25,

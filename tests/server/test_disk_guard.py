@@ -1,0 +1,67 @@
+"""The capacity for records that a cluster gets from its voters' disks."""
+
+from types import SimpleNamespace as Fake
+
+from sidecar.config.settings import Settings
+from sidecar.core.kernel.levels import LEVEL
+from sidecar.duties.vitals import PeerReport, Vitals
+from sidecar.server.disk_guard import DiskGuard
+
+GB = 10**9
+
+
+class Cluster:
+    def __init__(self, level=LEVEL, stored_bytes=0):
+        settings = Settings(node_id="n1")
+        self.machine = Fake(level=level, limits=settings.limits, usage={"record_disk_bytes": Fake(total=stored_bytes)})
+        self.vitals = Fake(sent=Vitals(disk_free_bytes=100 * GB, data_bytes=1), reports={})
+        self.voters = ["n1", "n2", "n3"]
+        node = Fake(latest_roster=lambda: Fake(voters=self.voters))
+        self.guard = DiskGuard(Fake(proposer=self, vitals=self.vitals, node=node, settings=settings))
+        self.report("n2", 100 * GB)
+        self.report("n3", 3 * GB)
+
+    def report(self, node, free_bytes, data_bytes=1):
+        self.vitals.reports[node] = PeerReport(Vitals(disk_free_bytes=free_bytes, data_bytes=data_bytes), 0)
+
+    def settle(self):
+        self.machine.limits = self.guard.fit(self.machine.limits)
+        assert self.guard.fit(self.machine.limits) == self.machine.limits
+        return self.machine.limits.record_disk_bytes_max
+
+
+def test_smallest_voter_has_space_for_two_copies():
+    cluster = Cluster()
+    assert 0.7 * GB < cluster.settle() < 1 * GB
+    cluster.report("learner", GB // 2)
+    assert cluster.settle() > 0.7 * GB
+
+
+def test_own_data_and_small_changes_keep_the_capacity():
+    cluster = Cluster()
+    capacity = cluster.settle()
+    cluster.report("n3", 2 * GB - 20_000_000, data_bytes=GB)
+    assert cluster.settle() == capacity
+
+
+def test_absent_voter_lets_the_capacity_only_shrink():
+    cluster = Cluster()
+    capacity = cluster.settle()
+    del cluster.vitals.reports["n3"]
+    assert cluster.settle() == capacity
+    cluster.report("n2", GB)
+    assert cluster.settle() < capacity / 2
+    cluster.report("n2", 100 * GB)
+    assert cluster.settle() < capacity / 2
+    cluster.voters.remove("n3")
+    assert cluster.settle() > 35 * GB
+
+
+def test_level_waits_until_the_stored_keys_fit():
+    cluster = Cluster(level=10, stored_bytes=GB)
+    assert cluster.guard.fit(cluster.machine.limits) == cluster.machine.limits
+    assert "need 1,000 MB, and the disk of n3" in cluster.guard.describe_obstacle(11)
+    del cluster.vitals.reports["n3"]
+    assert "n3 must first report" in cluster.guard.describe_obstacle(11)
+    cluster.report("n3", 5 * GB)
+    assert not cluster.guard.describe_obstacle(11)
