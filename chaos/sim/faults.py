@@ -6,6 +6,7 @@ from collections.abc import Callable, Collection, Sequence
 from functools import partial
 from itertools import permutations
 
+from chaos.sim.database_faults import DatabaseFaults
 from chaos.sim.lost_disks import LostDisks, can_lose_a_disk, erase
 from chaos.sim.nodes.sidecar import TENANT, CoreProcess
 from chaos.sim.profiles import MILLISECOND, SECOND
@@ -36,6 +37,7 @@ class Faults:
         self._total = sum(weight for _, weight in self._weights)
         lost_disks = LostDisks(world, self._note)
         wrong_disks = WrongDisks(world, self._note)
+        databases = DatabaseFaults(world, self._note, self._pick_target)
         self._actions: dict[str, Callable[[], None]] = {
             "reset": self._reset,
             "hold": self._hold,
@@ -74,6 +76,12 @@ class Faults:
             "roll_back": wrong_disks.roll_back,
             "mount_late": wrong_disks.mount_late,
             "return_disk": wrong_disks.return_disk,
+            "slow_reads": databases.slow_reads,
+            "slow_writes": databases.slow_writes,
+            "kill_in_database": databases.kill_in_database,
+            "damage_row": databases.damage_row,
+            "lose_row": databases.lose_row,
+            "disturb_copy": databases.disturb_copy,
             "cut_off_and_kill": self._cut_off_and_kill,
         }
 

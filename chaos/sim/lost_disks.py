@@ -12,10 +12,11 @@ _POLL_US = 20 * MILLISECOND
 
 
 def can_lose_a_disk(world: World) -> bool:
-    """Return True if the cluster has at least three hosts, has done some work, and no host waits for admission."""
+    """Return True if the cluster has at least three hosts, has done some work, and no disk is new or damaged."""
     disks = [volume.durable for volume in world.volumes.values()]
     healthy = all(disk.entries and disk.amnesiac_term != 0 for disk in disks)
-    return len(disks) >= 3 and healthy and world.checkers.acks > 0
+    is_damaged = any(file.is_damaged for volume in world.volumes.values() for file in volume.databases.values())
+    return len(disks) >= 3 and healthy and not is_damaged and world.checkers.acks > 0
 
 
 def erase(host: Host) -> None:

@@ -67,6 +67,7 @@ class Shape:
     workers: int = 0
     pollers: int = 0  # number of leaders that store checkpoints; they replace the agents of the "core" application
     retriers: int = 0  # number of agents whose first tries arrive late; they replace those agents too
+    key_users: int = 0  # number of agents that store and repeat plain keys; they replace those agents too
     programs: int = 0  # number of agents that run the real Python client; their sidecars serve the whole API
     route: str = "direct"  # how those agents reach a voter: "direct", "forwarder" or "relay"
     narrow_window: bool = False  # if True, a voter starts one of those agents' writes at a time, so the others queue
@@ -163,6 +164,7 @@ _ANY_FAULT = (
     *("kill", "kill_in_step", "kill_in_snapshot", "kill_voter", "power", "power_all", "wipe"),
     *("slow_disk", "full_disk", "transfer", "snapshot"),
     *("wall_step", "wall_nudge", "wall_step_all", "wall_stop", "drift"),
+    *("slow_reads", "slow_writes", "kill_in_database", "damage_row"),
 )
 # Each row: heartbeat interval (ms), range of election timeouts (ms), and the highest latency that suits them (us).
 _TIMINGS = (
@@ -307,6 +309,8 @@ _SICK_WORKERS = replace(
 )
 _BUSY_WORKERS = replace(_SICK_WORKERS, busy_workers=True, workers=2)
 
+_LAST_WITHOUT_SEALED_ROWS = [name for name in RELEASES if level_of(name) < Feature.SEALED_ROWS][-1]
+
 _UPGRADE = replace(
     _JOBS,
     release=LATEST_OF_LOWER_LEVEL,
@@ -314,6 +318,20 @@ _UPGRADE = replace(
     effects=True,
     agents=2,
     faults=(*NET_FAULTS, ("kill", 60), ("power", 15), ("transfer", 20), ("snapshot", 20), ("wipe", 5)),
+)
+
+_DATABASE_FAULTS = (("slow_reads", 15), ("slow_writes", 15), ("kill_in_database", 15), ("snapshot", 20))
+_SEALED = replace(
+    _CORE,
+    key_users=3,
+    faults=(
+        *_DATABASE_FAULTS,
+        *(("disturb_copy", 30), ("kill", 8), ("kill_in_snapshot", 8), ("power", 5), ("power_all", 2), ("full_disk", 3)),
+        *(("reset", 8), ("hold", 5), ("isolate", 8), ("pause", 5), ("transfer", 8), ("slow_disk", 8)),
+    ),
+    compact_entries=20,
+    gap_us=(100 * MILLISECOND, 700 * MILLISECOND),
+    **_QUICK,
 )
 
 PROFILES: dict[str, Profile] = {
@@ -972,6 +990,38 @@ PROFILES: dict[str, Profile] = {
         nodes=(1, 3, 3, 3, 3, 5),
         seconds=(24, 30),
         releases=tuple(RELEASES)[1:],
+    ),
+    "sealed": Profile(
+        "plain keys that expire, are repeated, listed and backed up, while databases are slow, killed and copied",
+        _SEALED,
+        nodes=(1, 3, 3, 3, 3, 3, 5),
+        seconds=(8, 11),
+    ),
+    "sealed-damage": Profile(
+        "like sealed, while rows become unreadable or vanish, and their nodes heal from the leader",
+        replace(
+            _SEALED,
+            faults=(
+                *_DATABASE_FAULTS,
+                ("damage_row", 50),
+                ("lose_row", 50),
+                ("transfer", 10),
+                *NET_FAULTS[:3],
+                ("kill", 10),
+            ),
+        ),
+        swarm=False,
+        seconds=(8, 11),
+    ),
+    "sealed-restore": Profile(
+        "like sealed, in a cluster that starts from a backup with sealed rows",
+        replace(_SEALED, recovery="restore"),
+        seconds=(5, 7),
+    ),
+    "sealed-upgrade": Profile(
+        "like sealed, in a cluster that is upgraded and then seals the keys that it has",
+        replace(_SEALED, release=_LAST_WITHOUT_SEALED_ROWS, upgrade_after_ms=600),
+        seconds=(11, 14),
     ),
     "quiet": Profile("no faults", Shape(), swarm=False, seconds=(6, 8)),
 }

@@ -12,10 +12,11 @@ from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
-from chaos.sim import thresholds
+from chaos.sim import sealed_sizes, thresholds
 from chaos.sim.actors.administrators import Administrator
 from chaos.sim.actors.agents import LEASES, Agent, populate
 from chaos.sim.actors.claimants import Claimant
+from chaos.sim.actors.key_users import start_key_users
 from chaos.sim.actors.members import MemberOperator
 from chaos.sim.actors.operators import JobPopulation
 from chaos.sim.actors.pollers import Poller
@@ -23,11 +24,12 @@ from chaos.sim.actors.retriers import Retrier
 from chaos.sim.actors.workload import RegisterClient
 from chaos.sim.checkers.directories import can_heal, list_left_out
 from chaos.sim.checkers.jobs import JobChecker
+from chaos.sim.checkers.keys import KeyChecker
 from chaos.sim.checkers.leases import HistoryChecker
 from chaos.sim.faults import Faults
 from chaos.sim.nodes.process import RegisterProcess
 from chaos.sim.nodes.sidecar import CoreProcess
-from chaos.sim.nodes.versions import CURRENT_PACKAGE, load_release
+from chaos.sim.nodes.versions import CURRENT_PACKAGE, load_current, load_release
 from chaos.sim.profiles import MILLISECOND, PROFILES, SECOND, Profile, Shape
 from chaos.sim.world.disk import Disk, LogVolume
 from chaos.sim.world.invariants import Violation
@@ -43,7 +45,7 @@ if TYPE_CHECKING:
     from chaos.sim.restores import RestoredWork
     from chaos.sim.slow_hosts import SlowHosts
 
-_POPULATION = ("clients", "agents", "workers", "pollers", "retriers", "programs", "job_count")
+_POPULATION = ("clients", "agents", "workers", "pollers", "retriers", "programs", "key_users", "job_count")
 _POLL_US = 100 * MILLISECOND
 # Unix times of a full hour, and of daylight saving changes in New York, Berlin and Lord Howe. See ``_set_epoch``.
 _START_TIMES_S = (
@@ -100,6 +102,7 @@ class Simulation:
         self.world.network = Network(self.world, self.shape)
         self.core = self.shape.application != "register"
         self.checker: HistoryChecker | None = None  # set only for the applications "core" and "jobs"
+        self.keys = KeyChecker(self.world)
         self.population: JobPopulation | None = None
         self.work: RestoredWork | SickElection | Families | SlowHosts | FinalAnswers | None = None
         self.upgrade: StoppedUpgrade | None = None
@@ -160,6 +163,8 @@ class Simulation:
 
             self.work = FinalAnswers(self.world)
             return self.work.boot
+        if self.shape.key_users:
+            return self._make_factory_for_keys()
         if self.core:
             checker = self.checker = HistoryChecker(self.world)
             if self.shape.stops_to_upgrade:
@@ -179,6 +184,20 @@ class Simulation:
             return lambda host: CoreProcess(host, checker)
         return RegisterProcess
 
+    def _make_factory_for_keys(self) -> Callable[[Host], Process]:
+        """Run the current code with its whole API, whose runtime reads the database for callers."""
+        from chaos.sim.nodes.api import ApiProcess
+        from chaos.sim.nodes.upgrades import Upgrades
+
+        checker = self.checker = HistoryChecker(self.world, self.keys.on_apply)
+        upgrades = Upgrades(self.world) if self.shape.release else None
+
+        def boot(host: Host) -> Process:
+            version = upgrades.version_of(host) if upgrades else load_current()
+            return ApiProcess(host, checker) if version is load_current() else CoreProcess(host, checker, version)
+
+        return boot
+
     def _restore_before(self, boot: Callable[[Host], Process]) -> Callable[[Host], Process]:
         """Run an old cluster and save a backup. Return a ``boot`` function that first restores an empty host."""
         from chaos.sim.nodes.backups import Restores, save_backup
@@ -190,9 +209,10 @@ class Simulation:
         with _silence_logs(), old.prepare():
             for host in old.world.hosts.values():
                 host.boot()
-            for number in range(3):
+            for number in range(0 if self.shape.key_users else 3):
                 Agent(old.world, old.checker, f"old{number + 1}").start()
-            old.world.run_until(self.world.between(SECOND, 2 * SECOND))
+            start_key_users(old.world, old.checker, "old")
+            old.world.run_until(self.world.between(SECOND, 2 * SECOND) * (3 if self.shape.key_users else 1))
             while (backup := save_backup(old.world)) is None:
                 old.world.run_until(old.world.now_us + _POLL_US)
             # The old cluster continues to issue fencing tokens that the backup does not contain.
@@ -200,6 +220,7 @@ class Simulation:
         self.world.checkers.violations |= old.world.checkers.violations
         self.world.epoch_us += old.world.now_us
         self.checker.continue_after(old.checker)
+        self.keys.continue_after(old.keys, backup.last_index)
         restores = Restores(self.world, backup.content)
 
         def restore_and_boot(host: Host) -> Process:
@@ -216,6 +237,8 @@ class Simulation:
         with ExitStack() as stack:
             if self.core:
                 self._lower_thresholds(stack)
+                sizes = sealed_sizes.applied(self.world.seed, with_pressure=self.shape.key_users > 0)
+                self.world.detail("world", f"sizes of sealed rows: {stack.enter_context(sizes)}")
             if self.shape.programs:
                 from chaos.sim.actors.programs import patch_client_and_api
                 from chaos.sim.nodes.relays import patch_relay
@@ -276,6 +299,12 @@ class Simulation:
     def _populate_with_agents(self) -> None:
         assert self.checker is not None
         self.world.documents = {}
+        if self.shape.key_users:
+            from chaos.sim.actors.key_readers import KeyReader
+
+            start_key_users(self.world, self.checker, "a")
+            KeyReader(self.world, self.keys).start()
+            return
         if self.shape.retriers:
             for number in range(self.shape.retriers):
                 Retrier(self.world, self.checker, f"a{number + 1}").start()
@@ -305,7 +334,7 @@ class Simulation:
             host.disk.disarm()
             host.disk.full = False
             host.disk.sync_us = self.shape.sync_us
-            host.disk.database_us = self.shape.database_us
+            host.disk.database_delays_us.clear()
             if self.population is not None:
                 wall_us = world.epoch_us + world.now_us + world.wall_skipped_us
                 host.clock.set_wall(wall_us + world.between(-100, 100) * MILLISECOND)

@@ -9,10 +9,10 @@ from sidecar.consensus.node import Node
 from sidecar.consensus.ports import SnapshotMeta
 from sidecar.core.coordination.ledger import LINES, SERIAL, UNWRITTEN, find_moment
 from sidecar.core.kernel.context import STAMP
-from sidecar.core.kernel.snapshot import Stored
+from sidecar.core.kernel.snapshot import Saved, Stored
 from sidecar.core.machine import Machine
 from sidecar.proposer.proposer import decode_snapshot
-from sidecar.sealed_rows import Moment, Totals, count_into, count_rows
+from sidecar.sealed_rows import Moment, Row, Totals, count_into, count_rows
 
 
 class DatabaseChecker:
@@ -27,14 +27,29 @@ class DatabaseChecker:
         database = self._node.keeper.database
         return self._host.disk.volume.databases.get(database.number) if database else None
 
+    def list_durable_rows(self) -> tuple[DatabaseFile | None, list[Row]]:
+        """Return the current database, and those of its rows that the durable snapshot needs."""
+        snapshot, moment = self._durable
+        file = self.find_file()
+        if file is None or snapshot is None or snapshot is not self._host.disk.volume.durable.snapshot:
+            return None, []
+        is_current = self._host.disk.volume.databases.get(snapshot.database) is file
+        return file, file.list_visible(moment) if is_current else []
+
+    def on_service(self, what: str) -> None:
+        if self._node._raft.damage:
+            self._host.world.checkers.violation("damaged-serves", self._host.name, f"{what} despite its damage")
+
     def after_step(self) -> None:
+        if self._node._raft.damage:
+            self._host.world.checkers.on_damage(self._host.name)
         self._check_state()
         self._check_snapshot()
 
     def _check_state(self) -> None:
         machine = self._machine
         file = self.find_file()
-        if (damage := self._node._raft.damage) and "damaged" in damage and not (file and file.is_damaged):
+        if (damage := self._node._raft.damage) and not (file and file.is_damaged):
             self._host.world.checkers.violation("false-damage", self._host.name, damage)
         if machine.sealed.written and self._has_changed("state", machine.sealed.written, file):
             self._compare("state", file, find_moment({STAMP: machine.stamp, **machine._ledger.collect_state()}))
@@ -70,15 +85,17 @@ class DatabaseChecker:
         keeper = self._node.keeper
         file = self.find_file()
         scrubbed = keeper.scrub._pass[0] if keeper.scrub._pass else None
+        moment = Moment(keeper.stored.written, self._machine.stamp.cluster_ms)
+        needed = {row.serial for row in file.list_visible(moment)} if file else set()
         return {
             "unwritten rows": len(self._machine.sealed.unwritten),
             "loans": sum(loan is not scrubbed for loan in keeper._loans),
             "other databases": len(self._host.disk.volume.databases) - (file is not None),
-            "damaged databases": bool(file and file.marked),
+            "damaged databases": bool(file and (file.marked or file.lost or needed & file.unreadable)),
         }
 
 
 def _read_moment(snapshot: bytes) -> Moment:
     stored = Stored(decode_snapshot(split_roster(snapshot)[1]).machine)
-    values = {STAMP: stored.value(STAMP), SERIAL: stored.value(SERIAL)}
-    return find_moment({**values, LINES: stored.rows(LINES), UNWRITTEN: stored.rows(UNWRITTEN)})
+    values: Saved = {STAMP: stored.value(STAMP), SERIAL: stored.value(SERIAL)}
+    return find_moment(values | {LINES: stored.rows(LINES), UNWRITTEN: stored.rows(UNWRITTEN)})

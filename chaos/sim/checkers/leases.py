@@ -40,6 +40,7 @@ from sidecar.core.commands import (
     TriggerJob,
 )
 from sidecar.core.kernel.events import Event, Kind
+from sidecar.core.kernel.field_bounds import RETENTION_MAX_MS
 from sidecar.core.kernel.results import LeaseQueued, Reason, Rejected, Result
 from sidecar.core.machine import Machine
 
@@ -379,7 +380,8 @@ class RecordHistory:
         self._checkers = checkers
         self._leases = leases
         self._running: dict[str, Event] = {}  # key -> the event that started the current attempt
-        self._completed: dict[str, None] = {}
+        self._completed: dict[str, int] = {}  # key -> the cluster time of its completion
+        self._retention_ms: dict[str, int] = {}
         self._unreported: dict[str, None] = {}  # keys whose latest attempt has neither a report nor a resolution
         self._fences: dict[str, tuple[str, int]] = {}  # key -> (lease, fencing token) of the current attempt
 
@@ -394,7 +396,7 @@ class RecordHistory:
         elif event.kind is Kind.RECORD_COMPLETED:
             if event.subject in self._completed:
                 self._checkers.violation("completed-twice", host, f"{event.subject} in attempt {event.attempt}")
-            self._completed[event.subject] = None
+            self._completed[event.subject] = event.cluster_ms
             self._running.pop(event.subject, None)
         elif event.kind is Kind.RECORD_FORGOTTEN:
             self._completed.pop(event.subject, None)
@@ -417,12 +419,20 @@ class RecordHistory:
     def request(self, host: str, command: Command, events: Sequence[Event]) -> None:
         if isinstance(command, BeginRecord):
             if any(event.kind is Kind.RECORD_BEGUN and event.subject == command.key for event in events):
+                self._note_expiry(command, events[-1].cluster_ms)
                 self._fences[command.key] = (command.fence_lease, command.fence_token)
                 self._check_fence(host, command.key, "begun")
         elif isinstance(command, CompleteRecord):
             for event in events:
                 if event.kind is Kind.RECORD_COMPLETED and event.subject == command.key:
                     self._check_completion(host, command, event)
+
+    def _note_expiry(self, command: BeginRecord, now_ms: int) -> None:
+        """Let a key be completed again if its retention is over. A sealed key expires without an event."""
+        key = command.key
+        if key in self._completed and now_ms >= self._completed[key] + self._retention_ms.get(key, RETENTION_MAX_MS):
+            del self._completed[key]
+        self._retention_ms[key] = command.retention_ms
 
     def _check_completion(self, host: str, command: CompleteRecord, event: Event) -> None:
         self._check_fence(host, command.key, "completed")

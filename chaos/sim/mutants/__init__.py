@@ -26,6 +26,7 @@ from chaos.sim.mutants import (  # noqa: F401
     jobs,
     recovery,
     restarts,
+    sealed,
     sick_workers,
     upgrades,
     wrong_disks,

@@ -32,7 +32,7 @@ class ApiProcess(CoreProcess):
         proposer = cast(AsyncProposer[Machine], self.proposer)
         hub = WatchHub(proposer.machine, proposer, proposer.read_barrier, now_s=host.clock.monotonic_s)
         duties = {type(duty): duty for duty in self.duties}
-        runtime = self._runtime = Runtime(
+        runtime = self.runtime = Runtime(
             Settings(node_id=host.name, tenants=TENANTS), host.clock, self._node, proposer, hub,
             duties[Scheduler], duties[Levels], VitalsDuty(self._node, host.clock),
         )  # fmt: skip
@@ -48,12 +48,12 @@ class ApiProcess(CoreProcess):
 
     def terminate(self, drain_ms: int) -> None:
         """Stop gracefully in the steps of ``sidecar/server/process.py``, which itself needs real disks and sockets."""
-        if not self._runtime.draining:
-            self._runtime.draining = True
+        if not self.runtime.draining:
+            self.runtime.draining = True
             self._host.loop.create_task(self._drain(drain_ms))
 
     async def _drain(self, drain_ms: int) -> None:
-        runtime = self._runtime
+        runtime = self.runtime
         host = self._host
         for notify in list(runtime.streams.values()):
             notify(drain_ms)

@@ -114,7 +114,7 @@ class NodeRunner:
         if not hasattr(version.Node, "can_remind"):  # Releases up to 0.7.0 drop this record when they open a store.
             self.store.image.starts = host.disk.volume.durable.starts = StartRecord()
         self.snapshots = SimSnapshotStore(host.disk)
-        self.after_step: Callable[[], None] = lambda: None  # called after each cycle and each job on a database
+        self.observers: list[Callable[[], None]] = []  # called after each cycle and each job on a database
         self._job_rng = random.Random(f"{world.seed}, {host.name}, {world.now_us}")
         host.loop.run_on_thread = self._run_in_parallel
         self._turning = False
@@ -170,6 +170,10 @@ class NodeRunner:
         last = self.store.image.entries[-1]
         return State(raft.term(), raft.leads(), raft.commit_index(), last.index, last.term)
 
+    def _notify_observers(self) -> None:
+        for observe in self.observers:
+            observe()
+
     def _on_sent(self, peer: str, envelope: Envelope) -> None:
         self.host.world.raft.on_send(self.watched, peer, envelope)
 
@@ -223,7 +227,7 @@ class NodeRunner:
         self.host.disk.volume.durable.met = self._met
         stop_on_store_error(lambda: self.node.end_cycle(cycle))
         self.directory.after_cycle()
-        self.after_step()
+        self._notify_observers()
         self._turning = False
         waiting = self._between_cycles
         self._between_cycles = []
@@ -245,17 +249,24 @@ class NodeRunner:
 
     def _run_in_parallel(self, work: Callable[[], object], done: Callable[[object | BaseException], None]) -> None:
         """Run a job at one instant of its duration. ``done`` can come during a cycle's sync, and starts no cycle."""
+        disk = self.host.disk
+        low_us, high_us = self.host.world.shape.database_us
 
         def run() -> None:
+            writes = disk.database_writes
             outcome = _attempt(work)
-            self.after_step()
-            self.host.after(self._job_rng.randint(*self.host.disk.database_us), lambda: finish(outcome))
+            self._notify_observers()
+            delay_us = disk.database_delays_us.get("read" if writes == disk.database_writes else "write", 0)
+            self.host.after(self._job_rng.randint(low_us, high_us + delay_us), lambda: finish(outcome))
 
         def finish(outcome: object | BaseException) -> None:
             done(outcome)
-            self.after_step()
+            self._notify_observers()
 
-        self.host.after(self._job_rng.randint(*self.host.disk.database_us), run)
+        # Only its access shows whether a job writes. Until then, the shorter delay applies, or at times the longer.
+        delays_us = [disk.database_delays_us.get(kind, 0) for kind in ("read", "write")]
+        delay_us = max(delays_us) if self._job_rng.random() < 0.2 else min(delays_us)
+        self.host.after(self._job_rng.randint(low_us, high_us + delay_us), run)
 
     def _run_between_cycles(self, action: Callable[[], None]) -> None:
         if self._turning:

@@ -10,6 +10,7 @@ import msgspec
 from chaos.sim.checkers.databases import DatabaseChecker
 from chaos.sim.checkers.leases import Applied, HistoryChecker
 from chaos.sim.nodes.process import NodeProcess, check_copies, entry_bytes_max
+from chaos.sim.nodes.sealed_probes import SealedProbes
 from chaos.sim.nodes.services import Services
 from chaos.sim.nodes.versions import Version, load_current, mirror
 from chaos.sim.profiles import Shape
@@ -68,7 +69,9 @@ class CoreProcess(NodeProcess):
         super().__init__(host, lambda store: self._make_application(host, store), self._version)
         self.database = DatabaseChecker(host, self._node, self.machine) if self._version is load_current() else None
         if self.database is not None:
-            self._runner.after_step = self.database.after_step
+            self._runner.observers.append(self.database.after_step)
+            if host.world.shape.key_users:
+                self._runner.observers.append(SealedProbes(host.world, self._node, self.machine).after_step)
         self._attach(host)
         self.proposer.subscribe(self._on_events, self._on_gap)
         self.services = Services(self)
@@ -80,7 +83,7 @@ class CoreProcess(NodeProcess):
         parts = (self.proposer, self._node, host.clock)
         levels = self._version.Levels(*parts, host.world.shape.upgrade_after_ms, name, *self._draw_identity())
         duties = self.duties = [levels, self._version.Presence(*parts)]
-        if host.world.shape.application in ("jobs", "effects", "election", "families", "slow-hosts", "final-answers"):
+        if host.world.shape.application != "core" or host.world.shape.key_users:
             settings = self._version.SchedulerSettings(nodes=len(host.world.hosts))
             duties.append(self._version.Scheduler(*parts, settings))
         for duty in duties:
@@ -115,7 +118,7 @@ class CoreProcess(NodeProcess):
 
         def note_request(stamp: Any, request: Any) -> tuple[Any, Any]:
             if self._checker.restarts is None:
-                self._checker.follow_from(self.machine, self.database and self.database.find_file())
+                self._checker.follow_from(self.machine, self.database.find_file() if self.database else None)
             result, events = apply_request(stamp, request)
             self._batch.append(version.to_current((stamp, request, result, events), Applied))
             return result, events
@@ -147,6 +150,8 @@ class CoreProcess(NodeProcess):
         digest = self.proposer.digest() if index % _DIGEST_EVERY == 0 else None
         self._report_applied(self._store.image, index, payload, digest)
         self._applied_index = index
+        if self.database is not None:
+            self.database.on_service(f"applies entry {index}")
         batch = self._batch
         self._batch = []
         items = len(msgspec.msgpack.decode(payload, type=Batch[AnyCommand]).items)
@@ -186,6 +191,8 @@ class CoreProcess(NodeProcess):
             if not isinstance(outcome, Failed):
                 self._checker.on_response(self._host.name, command, key, outcome)
             if not isinstance(outcome, Failed | Rejected):
+                if self.database is not None:
+                    self.database.on_service(f"answers {type(command).__name__}")
                 self._world.checkers.acks += 1
                 self._world.checkers.on_observe(getattr(outcome, "revision", 0))
                 check_copies(self._world, self._host.name, self._applied_index)

@@ -36,7 +36,9 @@ class Upgrades:
         world.after(2 * SECOND, self._restart_random_host)
         if self._raises_level:
             world.after(2 * SECOND, self._send_new_command)
-        if world.chance(600):
+        if world.shape.key_users:  # The run is about the migration, which needs keys first and time afterwards.
+            world.after(world.between(3 * SECOND, 5 * SECOND), self._finish)
+        elif world.chance(600):
             world.after(world.between(4 * SECOND, world.shape.duration_us), self._finish)
 
     def version_of(self, host: Host) -> Version:

@@ -72,6 +72,7 @@ class SimDatabase:
         if needs_space and self._disk.full:
             raise StoreError(f"{self._name}: {NO_SPACE}")
         self._disk.world.detail(self._disk.host, f"database {self.number}: {label}")
+        self._disk.database_writes += 1
         yield
         if file := self._files.get(self.number):
             file.changes += 1

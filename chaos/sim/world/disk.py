@@ -38,7 +38,8 @@ class Disk:
         self.dying = False
         self.full = False
         self.sync_us = world.shape.sync_us
-        self.database_us = world.shape.database_us
+        self.database_delays_us: dict[str, int] = {}  # the most that a fault adds to a "read" or to a "write"
+        self.database_writes = 0
         self._steps_left: int | None = None
         self._armed_for = ""
 

@@ -35,6 +35,9 @@ _CONSENSUS = {
 }
 _SEALED_ROWS = {
     "ledger": "a node's database holds exactly the rows that its state and its durable snapshot count on",
+    "key-looks-new": "a stored key never looks new before its expiry, unless an operator has changed it",
+    "stored-result": "repeats, lookups and listings give exactly the stored keys, with their results and expiries",
+    "damaged-serves": "a node that has found damage applies and answers nothing until it has healed",
     "false-damage": "a node reports damage only if a fault has damaged its database",
 }
 DIRECTORIES = {

@@ -198,6 +198,10 @@ class Checkers:
             self.violation("applied-order", host, f"a snapshot takes the state back from {last} to {index}")
         self._applied[host] = index
 
+    def on_damage(self, host: str) -> None:
+        """Let a node apply entries again, because the snapshot that heals it may be older than its state."""
+        self._applied.pop(host, None)
+
     def check_state(self, host: str, index: int, digest: str) -> None:
         known = self._digests.setdefault(index, digest)
         if known != digest:

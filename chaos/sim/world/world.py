@@ -273,6 +273,9 @@ class World(Timeline):
         self.volumes: dict[str, LogVolume] = {}  # the disks of the hosts, by host name
         self.raft = RaftInvariants(self.checkers, self.volumes)
         self.crash_listeners: list[Callable[[Host], None]] = []
+        # The tenants and keys whose rows a fault may lose, and those whose loss a node has found. See key_users.py.
+        self.cold_keys: list[tuple[str, str]] = []
+        self.lost_keys: list[tuple[str, str]] = []
         self.commands = 0  # how many command numbers clients have been given
         self.epoch_us = 1_700_000_000 * SECOND  # the true wall time at the start of the simulation
         # An upper bound on the wall clock error of a majority of hosts, or 0 if there is no bound.

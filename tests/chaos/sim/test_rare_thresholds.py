@@ -16,7 +16,7 @@ from sidecar.core.kernel import field_bounds
 from sidecar.core.kernel.costs import Cost, Unit
 from sidecar.core.kernel.identity import Role
 from sidecar.core.kernel.levels import LEVEL
-from sidecar.core.kernel.results import Reason
+from sidecar.core.kernel.results import Reason, Rejected
 from tests.core.budget_world import BudgetWorld
 from tests.core.coordination.campaign import Campaign
 from tests.core.job_world import EPOCH_MS, WHO, World
@@ -28,12 +28,23 @@ PAGER = f"https://events.pagerduty.com/v2/enqueue?routing_key={'0' * 32}"
 def test_request_forgets_few_records(monkeypatch):
     monkeypatch.setattr(records, "FORGOTTEN_PER_REQUEST_MAX", 2)
     world = World(level=LEVEL)
-    for key in "abc":
+    for key in "abc":  # Retryable records stay in memory.
         about = {"tenant": "t", "key": key, "session": world.session}
-        world.do(c.CompleteRecord(**about, attempt=world.do(c.BeginRecord(**about, retention_ms=1_000)).attempt))
+        attempt = world.do(c.BeginRecord(**about, retention_ms=1_000)).attempt
+        world.do(c.FailRecord(**about, attempt=attempt, retryable=True))
     world.now_ms += 2_000
     world.trigger()
     assert world.machine.counts()["records"] == 1
+
+
+def test_keys_are_bounded_by_memory_and_disk():
+    world = World(level=LEVEL)
+    begin = c.BeginRecord(tenant="t", key="a", session=world.session)
+    for limit in ("live_records_max", "live_record_bytes_max", "record_disk_bytes_max"):
+        world.do(c.SetLimits(limits=c.Limits(**{limit: 0})))
+        assert isinstance(world.do(begin), Rejected), limit
+    world.do(c.SetLimits(limits=c.Limits()))
+    assert world.do(begin).attempt == 1
 
 
 def test_effect_keeps_latest_doubts():

@@ -30,7 +30,7 @@ NOT_DRAWN = {
         *.windows.HOUR_MS *.windows.DAY_MS *.shared_limits.MINUTE_MS *.shared_limits.WHOLE *.costs.MICROS
         *.workers._LOAD_SCALE *.webhooks._ABANDONED *.jobs.NOT_COMPUTED *.levels.LEVEL *.snapshot.FORMAT
         *.snapshot._DIGEST_BYTES *.requests._FINGERPRINT_BYTES *.occurrence_rows.KEY_NAME_MAX *.restored._STEP
-        *.levels.OLDEST_SERVED *.assignment._STILL_WORKS *.actions._CALL_KIND_EFFECT *.record_space._HOUR_MS
+        *.levels.OLDEST_SERVED *.assignment._STILL_WORKS *.actions._CALL_KIND_EFFECT *.level_10._HOUR_MS
     """,
     "a documented count, which small states reach": """
         *.replica_health.FAILURES_MIN *.deaths.DEATHS_MIN *.LOSSES_SHOWN *.crashes.SPARING *.crashes.BATCHED
@@ -38,10 +38,10 @@ NOT_DRAWN = {
     """,
     "a guard against overflow": "*.costs.SUM_MAX *.restored._NUMBER_MAX *DOUBLINGS_MAX",
     "a weight or a fraction, which applies at every size": """
-        *_OVERHEAD_BYTES *.ROW_BYTES *.records.OUTCOME_RESERVE_BYTES *.step_space.HEADROOM_PART *.tenants.RESERVE_PART
+        *_OVERHEAD_BYTES *.ROW_BYTES *.OUTCOME_RESERVE_BYTES *.step_space.HEADROOM_PART *.tenants.RESERVE_PART
         *.estimates.DEFAULT_PART *.spending.SPARE_PART *.call_log.STEP_BYTES_PART *.event_history._EVICTED_PART
         *.WARNING_PERCENT *.RECOVERY_PERCENT *.long_histories.FULL_PERCENT *.occurrences.REPORT_WAIT_DIVISOR
-        *.erasure.EVENTS_PER_ROW *.record_space.EFFECTS_PART
+        *.erasure.EVENTS_PER_ROW *.record_space.EFFECTS_PART *.record_space.*NEW_KEY_*
     """,
     "the length of a delay or of a window": """
         *.HELD_RETRY_DELAY_MAX_MS *_RETRY_DELAY_MS *.records.RETAINED_MS *.tenants.QUIET_MS *.budgets.SKEW_MS
@@ -49,10 +49,12 @@ NOT_DRAWN = {
         *.RAMP_UP_MS *.REPORT_WAIT_MAX_MS *.NOT_NOW_SPREAD_MAX_MS *.DISTURBED_WAIT_MS *.RECORD_BUSY_MS
         *.backoff.DELAY_M??_MS *.sweeps.SLICE_MS *.coordinator._RETENTION_TICK_MS *.voter_alerts.*_MS *.SHOWN_MS
         *.backoff.START_SLACK_MS *.jobs.AHEAD_MS *.webhooks.DROPS_SHOWN_MS *.shared_limits.AHEAD_MS *.BEAT_MS
-        *.crashes.*_MS *.CRASH_BEAT_MS *.election_alerts.QUIET_MS
+        *.crashes.*_MS *.CRASH_BEAT_MS *.election_alerts.QUIET_MS *.records.SEALING_SLICE_MS
     """,
     "a bound on what only reads use": "*.election_index.TURNED_AWAY_MAX",
     "a promise on which the retries of the actors rely": "request_retention_ms request_retention_min_ms",
+    "the default of a limit": "kernel.commands.LIVE_*_MAX kernel.commands.UNLIMITED",
+    "a batch size of sealed rows, which sealed_sizes.py draws": "kernel.sealed.*_MAX *.records.SEALED_*PER_SLICE",
     "a part of each profile's shape": "starts_per_second_max",
 }
 # Tests and golden scenarios, with the thresholds that their requests cross. Seeds must cross all others.
@@ -85,6 +87,11 @@ NAMED = {
     "chaos/sim/test_rare_thresholds.py::test_estimate_forgets_old_runs": ["extensions.budgets.estimates.RECENT_MAX"],
     "chaos/sim/test_rare_thresholds.py::test_full_outbox_spares_few_resolutions": [
         "extensions.notifications.webhooks.SPARED_MAX"
+    ],
+    "chaos/sim/test_rare_thresholds.py::test_keys_are_bounded_by_memory_and_disk": [
+        "live_record_bytes_max",
+        "live_records_max",
+        "record_disk_bytes_max",
     ],
     "chaos/sim/test_rare_thresholds.py::test_loss_names_first_steps": ["jobs.steps.LOST_NAMES_MAX"],
     "chaos/sim/test_rare_thresholds.py::test_new_link_evicts_oldest": ["extensions.approvals.approvals.LINKS_MAX"],
