@@ -77,7 +77,7 @@ class Subscribers(Customer):
         horizon_ms = self.node.clock.now_ms + 2 * ROUND_MS
         while self._unchecked and (everything or self._unchecked[0].written_ms + MONTH_MS < horizon_ms):
             key = self._unchecked.popleft()
-            record = self.node.machine.record(TENANT, key.record)
+            record = self.node.look_up(TENANT, key.record)
             assert record is not None and record.result == key.result, f"{key} was forgotten: {record}"
             assert record.expires_ms - record.ended_ms >= MONTH_MS, f"{key} expires early: {record}"
             self.keys_checked += 1

@@ -13,25 +13,24 @@ from pathlib import Path
 import grpc.aio
 from tenure.v1 import cluster_pb2, cluster_pb2_grpc
 
-from bench.clients import CHANNEL_OPTIONS, FAILURES, open_clients
-from bench.clusters import POLL_S, Tenure
+from bench.clients import CHANNEL_OPTIONS
+from bench.clusters import Tenure
 from bench.command import EXIT_SIGNALLED, run_until_signal
+from bench.data_dirs import create_voters
 from bench.figures import format_plain
 from bench.load import read_cpu_s
-from sidecar.consensus.backup import create_data_dir
-from sidecar.consensus.ports import StoreIdentity
+from sidecar.consensus.sealed.database import SqliteDatabases
 from sidecar.dev.sidecars import Sidecar
 from sidecar.dev.state_dir import StateDir
-from sidecar.server.restoring import NOTHING
 
 LIMIT_S = 1_800.0
-# A short log makes the follower that was stopped need a snapshot.
-SETTINGS = {"TENURE_SNAPSHOT_ENTRIES": "100"}
+SNAPSHOT = "snapshot"
+DATABASE = "1.sqlite3"
 
 
 class Footprint:
     def __init__(self, folder: StateDir) -> None:
-        self.cluster = Tenure(folder, settings=SETTINGS)
+        self.cluster = Tenure(folder)
         self.rows = [["a follower", "took", "CPU time", "peak", "resident afterwards"]]
 
     @contextlib.contextmanager
@@ -47,10 +46,9 @@ class Footprint:
         sizes = [f"{int(kib) * 1024 / 1e6:,.0f} MB" for kib in re.findall(r"Vm(?:HWM|RSS):\s*(\d+)", status)]
         self.rows.append([name, f"{time.monotonic() - began_s:.1f} s", f"{read_cpu_s(node.pid) - cpu_s:.1f} s", *sizes])
 
-    async def measure(self, state: bytes) -> None:
+    async def measure(self, state_dir: Path) -> None:
         cluster = self.cluster
-        for name in cluster.names:
-            create_data_dir(cluster.folder.data(name), StoreIdentity("bench", name), cluster.names, NOTHING, [state])
+        create_voters(cluster.folder, cluster.names, [(state_dir / SNAPSHOT).read_bytes()], state_dir / DATABASE)
         nodes = [node for node in cluster.nodes.values() if isinstance(node, Sidecar)]
         async with contextlib.AsyncExitStack() as stack, asyncio.timeout(LIMIT_S):
             stack.push_async_callback(cluster.stop)
@@ -58,13 +56,9 @@ class Footprint:
             for node in nodes:
                 await node.until_ready()
             leader = await cluster.wait_until_healthy()
-            follower, other = (node for node in nodes if node.name != leader)
-            own, others = [
-                cluster_pb2_grpc.ClusterServiceStub(
-                    await stack.enter_async_context(grpc.aio.insecure_channel(address, CHANNEL_OPTIONS))
-                )
-                for address in (follower.address, cluster.addresses[leader])
-            ]
+            follower = next(node for node in nodes if node.name != leader)
+            channel = await stack.enter_async_context(grpc.aio.insecure_channel(follower.address, CHANNEL_OPTIONS))
+            own = cluster_pb2_grpc.ClusterServiceStub(channel)
 
             await follower.kill()
             with self.phase("restarts, until it is ready", follower):
@@ -77,30 +71,24 @@ class Footprint:
                     pass
 
             await follower.kill()
-            missed = (await get_status(others)).last_index + 1
-            while (await get_status(others)).first_index <= missed:
-                with contextlib.suppress(*FAILURES):  # A busy machine can delay a write beyond its timeout.
-                    async with open_clients("tenure", [other.address]) as (client,):
-                        await client.write()
+            # The log waits for an absent voter, so only damage makes it load the leader's state beside its own.
+            SqliteDatabases(follower.data).get(int(Path(DATABASE).stem)).mark_damaged("marked by the benchmark")
             with self.phase("restarts, and needs the leader's snapshot", follower):
                 await follower.start()
-                while (await get_status(own)).applied_index <= missed:  # noqa: ASYNC110
-                    await asyncio.sleep(POLL_S)
+                await follower.until_ready()
+            assert "replaced by the leader's snapshot" in cluster.folder.log(follower.name).read_text()
 
 
-async def get_status(stub: cluster_pb2_grpc.ClusterServiceAsyncStub) -> cluster_pb2.GetStatusResponse:
-    return await stub.GetStatus(cluster_pb2.GetStatusRequest(), timeout=LIMIT_S, wait_for_ready=True)
-
-
-def measure(state: bytes) -> int:
-    """Print the figures for the payload of a snapshot, and return the exit status."""
-    print(f"\na snapshot of {len(state) / 1e6:.0f} MB\n", flush=True)
+def measure(state_dir: Path) -> int:
+    """Print the figures for a saved state, and return the exit status."""
+    snapshot_mb, database_mb = ((state_dir / name).stat().st_size / 1e6 for name in (SNAPSHOT, DATABASE))
+    print(f"\na snapshot of {snapshot_mb:.0f} MB, and a database of {database_mb:.0f} MB\n", flush=True)
     with tempfile.TemporaryDirectory(prefix="bench-") as place:
         folder = StateDir(Path(place) / "cluster")
         folder.open(keep=False)
         footprint = Footprint(folder)
         try:
-            return EXIT_SIGNALLED if run_until_signal(footprint.measure(state)) else 0
+            return EXIT_SIGNALLED if run_until_signal(footprint.measure(state_dir)) else 0
         finally:
             folder.close(keep=False)
             print("\n".join(format_plain(footprint.rows)))

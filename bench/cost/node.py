@@ -18,7 +18,9 @@ from google.protobuf.message_factory import GetMessageClass
 from sidecar.config.settings import Settings
 from sidecar.consensus.files import disk_space
 from sidecar.consensus.ports import Role
+from sidecar.consensus.sealed.database import SqliteDatabase, SqliteDatabases
 from sidecar.core import commands as c
+from sidecar.core.coordination.record_rows import Record
 from sidecar.core.jobs.sweeps import SLICE_MS
 from sidecar.core.kernel.identity import Author
 from sidecar.core.kernel.levels import LEVEL, RELEASES
@@ -28,6 +30,7 @@ from sidecar.duties.notifier import Notifier
 from sidecar.duties.scheduler import Scheduler
 from sidecar.duties.webhook_responses import Attempt
 from sidecar.host.clock import SystemClock
+from sidecar.sealed_rows import Found, Moment
 from sidecar.server.assembly import Assembly
 from sidecar.server.sampler import Sampler
 from sidecar.services.calls.access.authentication import ANYBODY
@@ -72,6 +75,7 @@ class Node:
         self.meter: Meter = contextlib.nullcontext
         self.reads: set[str] = set()  # the names of the measurements that appended nothing to the log
         self._index = 0
+        self.database: SqliteDatabase | None = None  # Without one, all sealed rows stay in memory.
         self._proposer.start(self, self._wake)
         self._proposer.attach(self, self._wake, lambda when_s: None)  # its timer would fire during an arbitrary call
         self._proposer.on_role_change.clear()  # the background tasks run only through ``poll``
@@ -88,6 +92,8 @@ class Node:
         """Apply a command without measuring it, and return its result."""
         self.clock.now_ms += COMMAND_MS
         stamp = c.Stamp(self._proposer.cluster_now_ms(), self.clock.wall_ms())
+        while self.database is not None and not self.machine.want_rows([command]):
+            self._fetch_rows(self.database)
         result, _ = self.machine.apply(stamp, c.Request(command=command, by=by))
         assert not isinstance(result, Rejected), f"{command} was rejected: {result}"
         return result
@@ -136,6 +142,28 @@ class Node:
         if self._index == index:
             self.reads.add(name)
 
+    # ---- in place of the keeper of sealed rows ---------------------------------------------------------------------
+
+    def write_rows(self) -> None:
+        """Move the sealed rows to the database, and delete those that have ended."""
+        assert self.database is not None
+        sealed = self.machine.sealed
+        if rows := [change.row for change in sealed.unwritten]:
+            self.database.append(rows)
+            sealed.note_written(sealed.serial)
+        sealed.trim()
+        while self.database.purge(Moment(sealed.written, self.machine.stamp.cluster_ms)):
+            pass
+
+    def _fetch_rows(self, database: SqliteDatabase) -> None:
+        query = self.machine.sealed.take_query()
+        assert query is not None
+        self.machine.sealed.supply(query, database.select(query))
+
+    def look_up(self, tenant: str, key: str) -> Record | None:
+        read = self.machine.plan_lookup(tenant, key)
+        return read.finish(self.database.select(read.query) if self.database and read.query else Found([]))
+
     # ---- in place of Raft ----------------------------------------------------------------------------------------
 
     def _wake(self) -> None:
@@ -146,6 +174,8 @@ class Node:
             self.clock.now_ms += self._proposer.settings.renewal_window_ms  # A renewal waits for others.
         while entry := self._proposer.next_entry():
             self._index += 1
+            while self.database is not None and not self._proposer.prepare(entry):
+                self._fetch_rows(self.database)
             self._proposer.apply(self._index, entry)
             self._proposer.settle()
 
@@ -185,7 +215,9 @@ class Node:
 
 
 @contextlib.asynccontextmanager
-async def running_node(folder: Path, level: int = LEVEL, **settings: Any) -> AsyncIterator[Node]:
+async def running_node(
+    folder: Path, level: int = LEVEL, *, has_database: bool = False, **settings: Any
+) -> AsyncIterator[Node]:
     """Yield an empty node whose data directory is ``folder``. It has no peers, so it opens no port."""
     peers = {"n1": f"127.0.0.1:{free_ports(1)[0]}"}
     alone: dict[str, Any] = {"node_id": "n1", "peers": peers, "bootstrap": True, "insecure": True}
@@ -196,4 +228,8 @@ async def running_node(folder: Path, level: int = LEVEL, **settings: Any) -> Asy
         assembly.build()
         await assembly.transport.stop()  # its timer follows the real clock, and would fire during an arbitrary call
         cleanup.callback(assembly.runtime.proposer.stop)
-        yield Node(assembly, clock, level)
+        node = Node(assembly, clock, level)
+        if has_database:
+            node.database = cleanup.enter_context(contextlib.closing(SqliteDatabases(folder))).create()
+            node.database.complete(0)
+        yield node

@@ -14,7 +14,8 @@ from typing import Any
 
 from bench.clients import TENANT
 from bench.data_dirs import create_voters
-from bench.keys.population import list_blocks, result_of
+from bench.keys.population import BLOCK, key_of, list_blocks, result_of
+from sidecar.consensus.ports import Database
 from sidecar.consensus.sealed.database import SqliteDatabases
 from sidecar.core import commands as c
 from sidecar.core.coordination.ledger import LINES, SERIAL, UNWRITTEN, Line
@@ -27,6 +28,7 @@ from sidecar.proposer import proposer
 from sidecar.sealed_rows import Row, Totals, count_into
 
 SPAN_MS = 28 * 86_400_000
+KEYS_PER_GAP = 40  # A page of the key index holds about 70 keys.
 
 
 class Templates:
@@ -64,6 +66,19 @@ class Templates:
         return proposer.Captured(Captured(saved), []).encode()
 
 
+def age_index(database: Database, prefix: bytes, written: int) -> None:
+    """Add a few keys and delete them again, which leaves the gaps of an index that has grown key by key.
+
+    A new index has only full pages, so each new key splits one. That passes once the keys have grown by about 2 %.
+    """
+    keys = sorted(prefix + key_of(-1 - number) for number in range(written // KEYS_PER_GAP))
+    for start in range(0, len(keys), BLOCK):
+        block = enumerate(keys[start : start + BLOCK], written + start + 1)
+        database.append([Row(serial, key, 1, b"") for serial, key in block])
+    while database.discard_after(written):
+        pass
+
+
 async def load_voters(folder: StateDir, voters: tuple[str, ...], count: int) -> None:
     templates = Templates()
     totals: Totals = {}
@@ -84,4 +99,5 @@ async def load_voters(folder: StateDir, voters: tuple[str, ...], count: int) -> 
                 written += len(rows)
                 await asyncio.sleep(0)  # A signal can cancel the load here.
             database.complete(written)
+            age_index(database, prefix, written)
         create_voters(folder, voters, templates.encode_state(totals, written), database.path)

@@ -45,7 +45,7 @@ SETTINGS = NO_DASHBOARD | {"TENURE_SNAPSHOT_ENTRIES": "100"}
 class CatchUp:
     def __init__(self, folder: StateDir) -> None:
         self.cluster = cluster = Tenure(folder)
-        cluster.nodes = {
+        cluster.nodes = self.sidecars = {
             node: Sidecar(node, "bench", cluster.peers(node), folder, lambda _: None, SETTINGS, probed.SERVE)
             for node in cluster.names
         }
@@ -71,7 +71,10 @@ class CatchUp:
         async with contextlib.AsyncExitStack() as stack, asyncio.timeout(LIMIT_S):
             stack.push_async_callback(cluster.stop)
             await cluster.start()
-            leader = await cluster.wait_until_healthy()
+            # Store no plain key. With sealed rows, the log would wait for the follower that is stopped.
+            for sidecar in self.sidecars.values():
+                await sidecar.until_ready()
+            leader = await cluster.wait_until_healthy(under_load=True)
             other, behind = (node for node in cluster.names if node != leader)
             for node, address in cluster.addresses.items():
                 channel = await stack.enter_async_context(grpc.aio.insecure_channel(address, CHANNEL_OPTIONS))
@@ -96,7 +99,8 @@ class CatchUp:
         with self.phase("write a snapshot"):
             async with open_clients("tenure", [self.cluster.addresses[leader]]) as (client,):
                 while (await self.status(leader)).first_index <= missed:
-                    await client.write()
+                    await client.acquire()
+                    await client.release()
         await self.cluster.nodes[behind].start()
         await self.status(behind)
         with self.phase("send, load and swap"):

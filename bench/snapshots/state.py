@@ -24,6 +24,14 @@ RESULT = b"r" * 238
 DAY_MS = 86_400_000
 
 
+def _key_of(number: int) -> str:
+    """Return a key in the form of an effect's, so that its record stays in memory and is not sealed.
+
+    Real keys arrive in no particular order, which makes them more expensive to sort.
+    """
+    return f"job-{0:012}-{hashlib.sha256(b'%d' % number).hexdigest()[:24]}"
+
+
 def build_state(records: int, occurrences: int) -> list[bytes]:
     """Return the payload of a snapshot. 250,000 records and 100,000 occurrences make 135 MB."""
     machine = Machine()
@@ -40,8 +48,9 @@ def build_state(records: int, occurrences: int) -> list[bytes]:
     for name in jobs:
         do(c.ApplyJobs(jobs=(c.JobDefinition(tenant=TENANT, name=name, spec=spec),), actor="bench"))
     session = do(c.OpenSession(tenant=TENANT, suffix="bench", ttl_ms=10_000)).session
-    do(c.BeginRecord(tenant=TENANT, key="first", session=session, fingerprint=b"f" * 32, retention_ms=DAY_MS))
-    do(c.CompleteRecord(tenant=TENANT, key="first", session=session, attempt=1, result=RESULT))
+    first = _key_of(0)
+    do(c.BeginRecord(tenant=TENANT, key=first, session=session, fingerprint=b"f" * 32, retention_ms=DAY_MS))
+    do(c.CompleteRecord(tenant=TENANT, key=first, session=session, attempt=1, result=RESULT))
     do(c.TriggerJob(tenant=TENANT, name=jobs[0], actor="bench", reason="bench"))
     run = machine.run(do(c.ClaimRun(tenant=TENANT, session=session, jobs=(jobs[0],))).run)
     assert run is not None
@@ -51,8 +60,7 @@ def build_state(records: int, occurrences: int) -> list[bytes]:
     saved = dict(machine.collect_state())
     (record,) = saved[RECORDS]
     (occurrence,) = saved[OCCURRENCES]
-    # Real keys arrive in no particular order, which makes them more expensive to sort.
-    keys = (hashlib.sha256(b"%d" % number).hexdigest()[:40] for number in range(records))
+    keys = map(_key_of, range(records))
     saved[RECORDS] = [replace(record, key=key, expires_ms=record.expires_ms + at) for at, key in enumerate(keys)]
     saved[OCCURRENCES] = [
         replace(occurrence, job=jobs[number // HISTORY_PER_JOB], due_ms=occurrence.due_ms - occurrences + number)

@@ -38,20 +38,28 @@ SCALED_CONSTANTS = (
 ROUNDS_PER_STATUS = 12
 
 
+def list_defaults(scale: int) -> dict[str, int]:
+    """Return the limits to divide by ``scale``. Those of live records are no settings, so all records must fit them."""
+    defaults = latest_defaults(c.Limits)
+    live = {"records_max": defaults.live_records_max, "record_bytes_max": defaults.live_record_bytes_max}
+    return {each: getattr(defaults, each) for each in SCALED_LIMITS} | live if scale > 1 else {}
+
+
 async def simulate(name: str, days: int = 0, scale: int = 1) -> tuple[int, Checker]:
     """Return a customer's number of runs, and its checks. Both load and limits are divided by ``scale``."""
-    chosen = {each: getattr(latest_defaults(c.Limits), each) for each in SCALED_LIMITS} | CUSTOMERS[name].SETTINGS
+    chosen = list_defaults(scale) | CUSTOMERS[name].SETTINGS
     limits = {f"limits_{each}": most // scale if each in SCALED_LIMITS else most for each, most in chosen.items()}
     with tempfile.TemporaryDirectory() as folder, ExitStack() as patches:
         for module, constant in SCALED_CONSTANTS:
             patches.enter_context(patch.object(module, constant, max(1, getattr(module, constant) // scale)))
-        async with running_node(Path(folder), **limits) as node:
+        async with running_node(Path(folder), has_database=True, **limits) as node:
             await node.command(c.SetClusterName(cluster="bench"))
             customer = CUSTOMERS[name](node, scale)
             checker = Checker(customer)
             for day in range(days or customer.DAYS):
                 for number in range(day * ROUNDS_PER_DAY, (day + 1) * ROUNDS_PER_DAY):
                     await customer.live(number)
+                    node.write_rows()
                     await checker.check_keys()
                     if (number + 1) % ROUNDS_PER_STATUS == 0:
                         node.clock.now_ms += ROUND_MS // 2  # Nothing starts or expires between two rounds.

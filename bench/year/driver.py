@@ -151,7 +151,7 @@ class Customer(ABC):
         self.keys.append(Key(self.node.clock.now_ms, record, ticket))
 
     def lasts_month(self, key: str) -> bool:
-        record = self.node.machine.record(TENANT, key)
+        record = self.node.look_up(TENANT, key)
         return record is not None and record.expires_ms - record.ended_ms >= MONTH_MS
 
 
