@@ -313,11 +313,11 @@ class Compaction:
         self._retain_due = True  # ``retain`` deletes one of the two snapshot files.
 
         snapshot = self._store.snapshot
-        is_newest = snapshot is None or meta.index > snapshot.index
-        if is_newest and state is not self._application.sealed:
+        stored_index = snapshot.index if snapshot else 0
+        if meta.index >= stored_index and state is not self._application.sealed:
             self._end(index=0, size_bytes=0, error="the state differed from that of the other nodes, and was replaced")
             return
-        if is_newest:
+        if meta.index > stored_index:
             if keeps_log:  # A follower that has missed the burst can still catch up from the log.
                 self._store.set_snapshot(meta)
             else:

@@ -50,6 +50,7 @@ def test_growing_duration_is_no_change_of_readiness(monkeypatch, cause):
     monkeypatch.setattr(node, "is_slow", lambda *_: True)
     part = Mock(_writes_since_s=0, describe_difference=str, other_clusters=Mock(second_cluster=""))
     part._raft.damage = ""
+    part._describe_wait = str
     part.node.keeper.waited_s = float
     part._raft.settings.election_max_s = part.loop.last_cycle_s = part.settings.schedule_lag_max_ms = 1
     part.clock.monotonic_s = part.scheduler.lag_ms = growing = itertools.count(5_000, 5_000).__next__

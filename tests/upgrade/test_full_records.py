@@ -10,6 +10,7 @@ from scripts import releases
 from sidecar.core.commands import Request, Stamp, Tick
 from sidecar.core.coordination.records import RECORDS
 from sidecar.core.kernel.levels import LEVEL
+from sidecar.sealed_rows import Found
 from sidecar.server import restoring
 from tests.client.sidecar_helpers import MANUAL
 from tests.support.waiting import eventually
@@ -76,8 +77,8 @@ async def write_records(nodes, release, name):
 async def save(nodes, file):
     status, text = await command(nodes, "backup", "save", str(file), "--timeout", "30s")
     assert status == 0, text
-    _, machine = restoring.read(file)
-    return machine
+    with restoring.open_backup(file) as backup:
+        return backup.machine, {row.key: row for block in backup.blocks for row in block}
 
 
 async def test_full_store_keeps_every_record_until_its_expiry(tmp_path, monkeypatch):
@@ -90,7 +91,7 @@ async def test_full_store_keeps_every_record_until_its_expiry(tmp_path, monkeypa
             await nodes.stop(node)
             await nodes.start(node, old, (sys.executable, "-P", "-c", TWO_DAYS_LATER))
         await write_records(nodes, old, "second")
-        stored = (await save(nodes, tmp_path / "old.backup")).collect_state()[RECORDS]
+        stored = (await save(nodes, tmp_path / "old.backup"))[0].collect_state()[RECORDS]
 
         # An extended record stops counting after a day, so the table is larger than its limit.
         assert len(stored) > RECORDS_MAX
@@ -119,11 +120,12 @@ async def test_full_store_keeps_every_record_until_its_expiry(tmp_path, monkeypa
                 await charge("third", 0)
             assert rejected.value.reason == "RECORDS_FULL"
         await nodes.agree()
-        machine = await save(nodes, tmp_path / "new.backup")
+        machine, rows = await save(nodes, tmp_path / "new.backup")
 
     def find_at(now_ms, record):
         machine.apply(Stamp(now_ms, machine.stamp.wall_ms + now_ms - machine.stamp.cluster_ms), Request(command=Tick()))
-        return machine.record(record.tenant, record.key)
+        read = machine.plan_lookup(record.tenant, record.key)
+        return read.finish(Found([rows[key] for key in (read.query.keys if read.query else ()) if key in rows]))
 
     for record in sorted(stored, key=lambda each: each.expires_ms):
         kept = find_at(record.expires_ms - 1, record)

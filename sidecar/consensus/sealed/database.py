@@ -146,6 +146,8 @@ class SqliteDatabase:
     def _connect(self) -> apsw.Connection:
         connection = apsw.Connection(str(self.path), flags=apsw.SQLITE_OPEN_READWRITE, statementcachesize=16)
         connection.set_busy_timeout(1_000)
+        # Otherwise SQLite prepares a statement again whenever its bound values change.
+        connection.config(apsw.SQLITE_DBCONFIG_ENABLE_QPSG, 1)
         # ``fullfsync`` is for macOS, where a plain sync only reaches the drive's cache.
         for pragma in ("synchronous=FULL", "fullfsync=ON", "checkpoint_fullfsync=ON", "secure_delete=ON"):
             connection.execute(f"PRAGMA {pragma}").fetchall()

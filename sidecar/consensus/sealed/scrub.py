@@ -1,7 +1,8 @@
 """Checks a database against the ledger. That finds the damage which no checksum shows: a write that the disk has lost.
 
 A *pass* first counts the rows through the key index, as lookups find them, and then reads every row. Both must add up
-to the totals of the stored snapshot. Passes start when the node does, and take a twentieth of the time.
+to the totals of the stored snapshot. The first starts with the node. A pass works for a twentieth of its duration, and
+the pause before the next is nineteen times that duration.
 """
 
 from __future__ import annotations

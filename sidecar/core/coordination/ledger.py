@@ -64,7 +64,7 @@ class Ledger(Part):
         self._usage = context.part(Tenants).usage
         self._ends = context.agenda.kind(Rank.LEDGER_LINE, lambda key: key[0], self._end_line)
         for line in context.stored.rows(LINES):
-            self._add(line)
+            self._add(*msgspec.structs.astuple(line))
 
     def collect_state(self) -> Saved:
         return {LINES: list(self.lines.values()), UNWRITTEN: list(self.rows.unwritten), SERIAL: self.rows.serial}
@@ -74,28 +74,31 @@ class Ledger(Part):
         row = Row(self.rows.serial + 1, key, until_ms, body, is_flagged)
         checksum = checksum_of(row)
         self.rows.add(Change(row, key, checksum))
-        self._add(Line(until_ms, tenant, 1, *sizes, checksum))
+        self._add(until_ms, tenant, 1, *sizes, checksum)
 
     def remove(self, tenant: str, row: Row, sizes: Sizes) -> None:
         removal = Row(self.rows.serial + 1, b"", row.until_ms, b"", removes=row.serial)
         checksum = checksum_of(row)
         self.rows.add(Change(removal, row.key, checksum))
-        self._add(Line(row.until_ms, tenant, 1, *sizes, checksum), -1)
+        self._add(row.until_ms, tenant, -1, -sizes[0], -sizes[1], -checksum)
 
     def _end_line(self, key: LineKey) -> None:
-        self._add(self.lines[key], -1)
+        line = self.lines[key]
+        self._add(*key, -line.rows, -line.size_bytes, -line.disk_bytes, -line.checksums)
 
-    def _add(self, part: Line, sign: int = 1) -> None:
-        key = (part.until_ms, part.tenant)
-        line = self.lines.get(key) or Line(*key)
-        if rows := line.rows + sign * part.rows:
-            sizes = (line.size_bytes + sign * part.size_bytes, line.disk_bytes + sign * part.disk_bytes)
-            self.lines[key] = Line(*key, rows, *sizes, line.checksums + sign * part.checksums)
-            self._ends.arm(key, part.until_ms)
+    def _add(self, until_ms: int, tenant: str, rows: int, size_bytes: int, disk_bytes: int, checksums: int) -> None:
+        key = (until_ms, tenant)
+        line = self.lines.get(key)
+        if line is None:
+            self.lines[key] = Line(until_ms, tenant, rows, size_bytes, disk_bytes, checksums)
+            self._ends.arm(key, until_ms)
+        elif line.rows + rows:
+            sizes = (line.size_bytes + size_bytes, line.disk_bytes + disk_bytes)
+            self.lines[key] = Line(until_ms, tenant, line.rows + rows, *sizes, line.checksums + checksums)
         else:
             del self.lines[key]
             self._ends.disarm(key)
-        self.row_count += sign * part.rows
-        self._usage["records"].add(part.tenant, sign * part.rows)
-        self._usage["record_bytes"].add(part.tenant, sign * part.size_bytes)
-        self._usage["record_disk_bytes"].add(part.tenant, sign * part.disk_bytes)
+        self.row_count += rows
+        self._usage["records"].add(tenant, rows)
+        self._usage["record_bytes"].add(tenant, size_bytes)
+        self._usage["record_disk_bytes"].add(tenant, disk_bytes)

@@ -45,23 +45,37 @@ class RecordSpace:
     def count(self, record: Record, sign: int) -> None:
         """Count a live record that is stored, with the sign 1, or removed, with -1. The ledger counts the others."""
         size_bytes = size_of(record)
-        for kind, amount in _amounts(1, size_bytes, disk_size_of(record.key, size_bytes)):
-            self._usage[kind].add(record.tenant, sign * amount)
+        disk_bytes = sign * disk_size_of(record.key, size_bytes)
+        size_bytes *= sign
+        tenant = record.tenant
+        usage = self._usage
+        usage["records"].add(tenant, sign)
+        usage["live_records"].add(tenant, sign)
+        usage["record_bytes"].add(tenant, size_bytes)
+        usage["live_record_bytes"].add(tenant, size_bytes)
+        usage["record_disk_bytes"].add(tenant, disk_bytes)
 
     def check_rows(self, tenant: str, growth: int, *, is_new_key: bool) -> Rejected | None:
-        return self._check(tenant, _amounts(growth, 0, 0), is_new_key)
+        return self._check(tenant, (("records", growth), ("live_records", growth)), is_new_key)
 
     def check_bytes(self, record: Record, size_bytes: int, replaced_bytes: int, *, is_new_key: bool) -> Rejected | None:
+        growth = size_bytes - replaced_bytes
+        if growth <= 0:
+            return None
         on_disk = disk_size_of(record.key, size_bytes)
         if replaced_bytes:
             on_disk -= disk_size_of(record.key, replaced_bytes)
-        growth = size_bytes - replaced_bytes
-        return self._check(record.tenant, _amounts(0, growth, on_disk), is_new_key) if growth > 0 else None
+        growths = (("record_bytes", growth), ("record_disk_bytes", on_disk), ("live_record_bytes", growth))
+        return self._check(record.tenant, growths, is_new_key)
 
     def _check(self, tenant: str, growths: tuple[tuple[str, int], ...], is_new_key: bool) -> Rejected | None:
+        limits = self._context.limits
         for kind, growth in growths:
+            usage = self._usage[kind]
+            if not self._tenants.quotas and 2 * (usage.total + growth) <= getattr(limits, usage.limit_name):
+                continue  # the usual case, which needs none of the slower rules
             applies = growth > 0 and (kind not in SEALED_KINDS or self._context.has(Feature.SEALED_ROWS))
-            if applies and (refusal := self._refusal(self._usage[kind], tenant, growth, is_new_key)):
+            if applies and (refusal := self._refusal(usage, tenant, growth, is_new_key)):
                 return refusal
         return None
 
@@ -73,13 +87,3 @@ class RecordSpace:
             return refusal
         remedy = "" if self._context.has(Feature.SEALED_ROWS) else _REMEDY  # The services add a better one.
         return replace(refusal, message=refusal.message + _KEYS_REJECTED + remedy)
-
-
-def _amounts(rows: int, size_bytes: int, disk_bytes: int) -> tuple[tuple[str, int], ...]:
-    return (
-        ("records", rows),
-        ("record_bytes", size_bytes),
-        ("record_disk_bytes", disk_bytes),
-        ("live_records", rows),
-        ("live_record_bytes", size_bytes),
-    )

@@ -151,7 +151,10 @@ class Usage:
         """Add ``change``, which may be negative, to a tenant's usage."""
         if change:
             self.total += change
-            _add(self.used, tenant, change)
+            if used := self.used.get(tenant, 0) + change:
+                self.used[tenant] = used
+            else:
+                del self.used[tenant]
             if self._tenants.quotas:
                 self.check_quota(tenant)
 

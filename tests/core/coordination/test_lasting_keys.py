@@ -44,7 +44,7 @@ class Keys(World):
 
 
 def test_default_limits_rise_with_the_level():
-    before = as_of_level(9, DEFAULTS)
+    before = as_of_level(9, latest_defaults(c.Limits))
     assert (before.records_max, before.record_bytes_max) == (1_000_000, 256 << 20)
     assert (DEFAULTS.records_max, DEFAULTS.record_bytes_max) == (1_500_000, 600_000_000)
 
