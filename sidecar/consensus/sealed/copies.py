@@ -36,7 +36,7 @@ class Copy:
         self.serial = 0  # of the last row received
         self.is_writing = False
         self.waiting: RowBlock | None = None  # received during a write
-        self.ends: dict[int, Moment] = {}  # the index and the moment of the snapshot whose rows have all arrived
+        self.ends: dict[str, Moment] = {}  # the checksum and the moment of the snapshot whose rows have all arrived
         self.ask_s = 0.0
         self.retry_s = RETRY_S
 
@@ -92,9 +92,8 @@ class Copies:
             self._serving.discard(peer)
             self._keeper.take_back(loan, rows)
             if isinstance(rows, list):
-                self._replies.append(
-                    (peer, RowBlock(request.after, rows, snapshot.index, None if rows else loan.moment))
-                )
+                block = RowBlock(request.after, rows, snapshot.index, snapshot.checksum, None if rows else loan.moment)
+                self._replies.append((peer, block))
                 self._wake()
 
         self._keeper.run(lambda: loan.database.read_block(loan.moment, request.after), on_read)
@@ -115,7 +114,7 @@ class Copies:
         copy = self._copy = self._copy or Copy()
         if copy.waiting is not None and not copy.is_writing and self._keeper.has_space():
             self._write(copy, copy.waiting)
-        if copy.waiting is None and incoming.meta.index not in copy.ends and self._now() >= copy.ask_s:
+        if copy.waiting is None and incoming.meta.checksum not in copy.ends and self._now() >= copy.ask_s:
             copy.ask_s = self._now() + copy.retry_s
             copy.retry_s = min(2 * copy.retry_s, RETRY_MAX_S)
             self._send(incoming.sender, RowRequest(copy.serial))
@@ -136,7 +135,7 @@ class Copies:
     def _write(self, copy: Copy, block: RowBlock) -> None:
         copy.waiting = None
         copy.is_writing = True
-        copy.ends = {} if block.moment is None else {block.index: block.moment}
+        copy.ends = {} if block.moment is None else {block.checksum: block.moment}
 
         def write() -> None:
             copy.database = copy.database or self._keeper.databases.create()
@@ -158,10 +157,10 @@ class Copies:
     def take(self, incoming: IncomingSnapshot) -> tuple[Copy, Moment] | None:
         """Hand over the copy once it has all rows of the incoming snapshot."""
         copy = self._copy
-        if copy is None or copy.is_writing or incoming.meta.index not in copy.ends:
+        if copy is None or copy.is_writing or incoming.meta.checksum not in copy.ends:
             return None
         self._copy = None
-        return copy, copy.ends[incoming.meta.index]
+        return copy, copy.ends[incoming.meta.checksum]
 
     def discard(self, copy: Copy | None) -> None:
         if copy is not None and copy.database is not None and not copy.is_writing:

@@ -54,14 +54,12 @@ CREATE TABLE rows (
     checksum INTEGER NOT NULL, key BLOB NOT NULL, packed BLOB NOT NULL) STRICT;
 CREATE TABLE progress (written INTEGER NOT NULL, purged INTEGER NOT NULL, purged_ms INTEGER NOT NULL) STRICT;
 INSERT INTO progress VALUES (0, 0, 0);
-PRAGMA user_version = {FORMAT};
-"""
-_INDEXES = """
-CREATE INDEX by_key ON rows (key, until_ms, checksum);
 CREATE INDEX by_end ON rows (until_ms);
 CREATE INDEX flagged ON rows (key) WHERE is_flagged;
 CREATE INDEX removals ON rows (removes) WHERE removes IS NOT NULL;
+PRAGMA user_version = {FORMAT};
 """
+_KEY_INDEX = "CREATE INDEX by_key ON rows (key, until_ms, checksum);"
 _VISIBLE = """serial <= :written AND until_ms > :now_ms AND NOT EXISTS (
     SELECT 1 FROM rows AS removal INDEXED BY removals
     WHERE removal.removes = rows.serial AND removal.serial <= :written)"""
@@ -151,6 +149,7 @@ class SqliteDatabase:
         # ``fullfsync`` is for macOS, where a plain sync only reaches the drive's cache.
         for pragma in ("synchronous=FULL", "fullfsync=ON", "checkpoint_fullfsync=ON", "secure_delete=ON"):
             connection.execute(f"PRAGMA {pragma}").fetchall()
+        connection.pragma("temp_store", "MEMORY")  # No other directory may be writable.
         connection.pragma("cache_size", -6_000)  # kB, which holds the pages of one transaction
         return connection
 
@@ -181,7 +180,7 @@ class SqliteDatabase:
     # ---- the file --------------------------------------------------------------------------------------------------
 
     def create(self) -> None:
-        """Create the file, without indexes and without a journal, so that it can be filled quickly."""
+        """Create the file, without the key index and without a journal, so that it can be filled quickly."""
         try:
             prepare_folder(self.path.parent)
             write_new(self.path, b"")  # SQLite keeps the mode 0600, and uses it for the WAL too.
@@ -193,9 +192,10 @@ class SqliteDatabase:
 
     def complete(self, written: int) -> None:
         with self._connection() as connection:
-            # The indexes are sorted in temporary files, and no other directory may be writable or large enough.
+            connection.pragma("temp_store", "FILE")  # The keys are too large to sort in memory.
             connection.pragma("temp_store_directory", str(self.path.parent.absolute()))
-            connection.execute(f"{_INDEXES} UPDATE progress SET written = ?", (written,))
+            connection.execute(f"{_KEY_INDEX} UPDATE progress SET written = ?", (written,))
+            connection.pragma("temp_store", "MEMORY")
             connection.pragma("journal_mode", "WAL")
             sync_folder(self.path.parent)
 
@@ -247,7 +247,8 @@ class SqliteDatabase:
                 for row in part:
                     values += (row.serial, row.until_ms, row.is_flagged, row.removes or None)
                     values += (checksum_of(row), row.key, pack(row))
-                connection.execute(f"INSERT INTO rows VALUES {','.join(['(?,?,?,?,?,?,?)'] * len(part))}", values)
+                places = ",".join(["(?,?,?,?,?,?,?)"] * len(part))
+                connection.execute(f"INSERT OR FAIL INTO rows VALUES {places}", values)  # needs no journal of its own
             connection.execute("UPDATE progress SET written = ?", (rows[-1].serial,))
 
     def discard_after(self, serial: int) -> bool:

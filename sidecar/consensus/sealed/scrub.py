@@ -2,7 +2,7 @@
 
 A *pass* first counts the rows through the key index, as lookups find them, and then reads every row. Both must add up
 to the totals of the stored snapshot. The first starts with the node. A pass works for a twentieth of its duration, and
-the pause before the next is nineteen times that duration.
+the pause before the next is nineteen times that duration, or at most a day.
 """
 
 from __future__ import annotations
@@ -19,7 +19,8 @@ if TYPE_CHECKING:
 
 STEPS_PER_TURN = 5
 REST_FACTOR = 19
-PASS_GAP_MIN_S = 60.0
+REST_MAX_S = PASS_GAP_MIN_S = 60.0
+PASS_GAP_MAX_S = 86_400.0
 
 
 def walk_index(database: Database, moment: Moment) -> Iterator[None]:
@@ -72,10 +73,11 @@ class Scrub:
 
         def on_turn(result: object | BaseException) -> None:
             now_s = self._clock.monotonic_s()
-            self.due_s = now_s + REST_FACTOR * (now_s - began_s)
+            self.due_s = now_s + min(REST_MAX_S, REST_FACTOR * (now_s - began_s))
             if result != STEPS_PER_TURN:
                 self._pass = None
-                self.due_s = now_s + max(PASS_GAP_MIN_S, REST_FACTOR * (now_s - self._pass_began_s))
+                gap_s = min(PASS_GAP_MAX_S, REST_FACTOR * (now_s - self._pass_began_s))
+                self.due_s = now_s + max(PASS_GAP_MIN_S, gap_s)
                 self.passes += not isinstance(result, BaseException)
                 keeper.take_back(loan, result)
 

@@ -4,6 +4,7 @@ Rules
   * A *line* has the number, the sizes and the summed checksums of a tenant's rows that end at the same time.
   * A row ends at its expiry, rounded up by at most a second or a 64th of its retention, so that the ledger stays
     short. Its share of limits and quotas returns then. That needs no read, and emits no event.
+  * A line counts as a live record, so that the lines of many tenants cannot outgrow the memory.
 """
 
 from __future__ import annotations
@@ -92,12 +93,14 @@ class Ledger(Part):
         if line is None:
             self.lines[key] = Line(until_ms, tenant, rows, size_bytes, disk_bytes, checksums)
             self._ends.arm(key, until_ms)
+            self._usage["live_records"].add(tenant, 1)
         elif line.rows + rows:
             sizes = (line.size_bytes + size_bytes, line.disk_bytes + disk_bytes)
             self.lines[key] = Line(until_ms, tenant, line.rows + rows, *sizes, line.checksums + checksums)
         else:
             del self.lines[key]
             self._ends.disarm(key)
+            self._usage["live_records"].add(tenant, -1)
         self.row_count += rows
         self._usage["records"].add(tenant, rows)
         self._usage["record_bytes"].add(tenant, size_bytes)
