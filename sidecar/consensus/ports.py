@@ -368,6 +368,13 @@ class Database(Protocol):
     def delete(self) -> None: ...
 
 
+class Loan(msgspec.Struct, eq=False):
+    """A database that keeps the rows of a moment until it is taken back (sealed/keeper.py)."""
+
+    database: Database
+    moment: Moment
+
+
 class Databases(Protocol):
     def get(self, number: int) -> Database: ...
     def create(self) -> Database: ...

@@ -16,11 +16,10 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable
-from dataclasses import dataclass
 from typing import Any
 
 from sidecar.consensus.messages import TYPE_PAYLOAD
-from sidecar.consensus.ports import Background, CorruptStore, Database, Databases, Entry, SealedState
+from sidecar.consensus.ports import Background, CorruptStore, Database, Databases, Entry, Loan, SealedState
 from sidecar.consensus.raft import Raft
 from sidecar.consensus.sealed.scrub import Scrub
 from sidecar.sealed_rows import UNWRITTEN_BYTES_MAX, Found, Moment, Query
@@ -33,12 +32,6 @@ READ_AHEAD_BYTES = 256 << 10  # of the log
 WRITTEN_ROWS = 1_000
 WRITTEN_BYTES = 1 << 20
 WRITE_DELAY_S = 2.0  # for a smaller batch
-
-
-@dataclass(eq=False)
-class Loan:
-    database: Database
-    moment: Moment
 
 
 class Keeper:

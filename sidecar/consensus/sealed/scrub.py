@@ -9,13 +9,10 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from itertools import chain, islice
-from typing import TYPE_CHECKING
+from typing import Protocol
 
-from sidecar.consensus.ports import Clock, Database
+from sidecar.consensus.ports import Background, Clock, Database, Loan
 from sidecar.sealed_rows import Moment, Row, Totals, add_to, count_into, count_rows
-
-if TYPE_CHECKING:
-    from sidecar.consensus.sealed.keeper import Keeper, Loan
 
 STEPS_PER_TURN = 5
 REST_FACTOR = 19
@@ -53,6 +50,14 @@ def _compare(database: Database, part: str, totals: Totals, moment: Moment) -> N
         raise database.describe_damage(f"{part} differs from the replicated ledger: it has {counts}")
 
 
+class Lender(Protocol):
+    run: Background
+    stored: Moment
+
+    def lend(self, moment: Moment) -> Loan: ...
+    def take_back(self, loan: Loan, outcome: object | BaseException = None) -> None: ...
+
+
 class Scrub:
     def __init__(self, clock: Clock) -> None:
         self._clock = clock
@@ -61,7 +66,7 @@ class Scrub:
         self.due_s = 0.0
         self.passes = 0  # that have ended without damage
 
-    def advance(self, keeper: Keeper) -> None:
+    def advance(self, keeper: Lender) -> None:
         """Continue the pass, or start one. Call this once ``due_s`` has come."""
         began_s = self._clock.monotonic_s()
         if self._pass is None:

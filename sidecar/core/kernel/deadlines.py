@@ -87,10 +87,7 @@ class Deadlines(Generic[Key]):
 
     def could_be_due(self, now_ms: int) -> bool:
         """Check cheaply whether a deadline may have passed. True can be wrong, because the top entry may be stale."""
-        if not self._heap:
-            return False
-        at_ms, _ = self._heap[0]
-        return at_ms <= now_ms
+        return bool(self._heap) and self._heap[0][0] <= now_ms
 
     def _compact(self) -> None:
         """Rebuild the heap without its stale entries, once they far outnumber the valid ones."""
