@@ -82,7 +82,7 @@ def test_a_profile_runs_the_latest_release() -> None:
 def test_upgrade_profile_reaches_upgrade_and_rollback(profile: str) -> None:
     wanted = {"upgraded", "put back to the release", f"feature level {LEVEL}"}
     if releases.level_of(PROFILES[profile].shape.release) < LEVEL:
-        wanted.add("an outdated release stopped")
+        wanted |= {"an outdated release stopped", "a command of the new level comes too early"}
     for seed in range(100):  # any change of the core deals the seeds anew
         outcome = simulate(profile, seed)
         assert outcome.violations == []

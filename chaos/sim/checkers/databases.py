@@ -61,6 +61,9 @@ class DatabaseChecker:
             return
         if snapshot is not self._durable[0]:
             self._durable = (snapshot, _read_moment(volume.files[snapshot.file]))
+        if snapshot is self._node._store.snapshot and self._node.keeper.stored != self._durable[1]:
+            text = f"it takes its snapshot for one with {self._node.keeper.stored.written} rows written"
+            self._host.world.checkers.violation("ledger", self._host.name, f"{text}, not {self._durable[1].written}")
         file = volume.databases.get(snapshot.database)
         if self._has_changed("durable snapshot", snapshot, file):
             self._compare("durable snapshot", file, self._durable[1])

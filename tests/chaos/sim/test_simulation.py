@@ -48,7 +48,9 @@ def test_short_campaign_has_no_violations(profile: str) -> None:
 
 @pytest.mark.sim
 @pytest.mark.gate
-@pytest.mark.parametrize("profile", ["core", "effects", "jobs", "kill9", "power", "restore", "swarm", "upgrade"])
+@pytest.mark.parametrize(
+    "profile", ["core", "effects", "jobs", "kill9", "power", "restore", "sealed", "swarm", "upgrade"]
+)
 def test_one_more_seed_has_no_violations(profile: str) -> None:
     outcome = simulate(profile, 10)
     assert not outcome.violations, report(outcome)
@@ -237,6 +239,7 @@ def test_good_history_has_no_violations() -> None:
 # ---- a seed is a run -----------------------------------------------------------------------------
 
 _PROFILES = ("client", "core", "effects", "jobs", "jobs-clock", "kill9", "old-data", "relays", "restore", "snapcrash")
+_PROFILES += ("sealed-damage",)
 _PROGRAM = f"""
 from chaos.sim.simulation import simulate
 for profile in {_PROFILES!r}:
