@@ -207,21 +207,29 @@ class Compaction:
         return write
 
     def _track_burst(self) -> None:
-        """Note whether a burst is under way that deserves a snapshot. Slower work never adds up to one."""
+        """Note whether a burst is under way that deserves a snapshot. Slower work never adds up to one.
+
+        Beside sealed rows, all work counts as a burst that has just ended. Applying it again would read the disk.
+        """
         work = self._application.work_applied()
         now_s = self._clock.monotonic_s()
         step_work, step_s = self._step
-        if work - step_work >= BURST_STEP:
+        if self._application.sealed.written:
+            if self._calm_since_s is None and self._deserves_snapshot(work, burst_start=0):
+                self._calm_since_s = now_s
+        elif work - step_work >= BURST_STEP:
             self._step = (work, now_s)
-            limits = self._settings
-            burst_min = max(limits.entries // LIMIT_ENTRIES_PER_WORK, limits.size_bytes // LIMIT_BYTES_PER_WORK)
-            is_long = work - max(self._burst_start, self._work_at_snapshot) >= burst_min
-            is_worth_it = (work - self._work_at_snapshot) * REWRITTEN_BYTES_PER_WORK >= self._snapshot_bytes()
-            if (is_long and is_worth_it) or self._calm_since_s is not None:
+            if self._deserves_snapshot(work, self._burst_start) or self._calm_since_s is not None:
                 self._calm_since_s = now_s
         elif now_s - step_s > BURST_GAP_S:
             self._step = (work, now_s)
             self._burst_start = work
+
+    def _deserves_snapshot(self, work: int, burst_start: int) -> bool:
+        limits = self._settings
+        burst_min = max(limits.entries // LIMIT_ENTRIES_PER_WORK, limits.size_bytes // LIMIT_BYTES_PER_WORK)
+        is_long = work - max(burst_start, self._work_at_snapshot) >= burst_min
+        return is_long and (work - self._work_at_snapshot) * REWRITTEN_BYTES_PER_WORK >= self._snapshot_bytes()
 
     def _burst_has_ended(self) -> bool:
         """Return True if it is this node's turn to take a snapshot after a burst. It yields to everything else."""

@@ -47,7 +47,7 @@ DISK_EVERY = 10
 OVERLOAD_EVERY = 10
 SKEW_EVERY = 50
 CERTIFICATES_EVERY = 600
-_SECONDS = re.compile(r"[\d.]+ s\b")
+_PROGRESS = re.compile(r"[\d.]+ s\b|at number \d+")
 _JOB_EVENT_KINDS = frozenset(kind for kind in Kind if kind.name.startswith(("OCCURRENCE_", "RUN_")))
 _REPORT_KINDS = frozenset((Kind.RECORD_COMPLETED, Kind.RECORD_FAILED))
 
@@ -188,7 +188,7 @@ class Sampler:
     def check_ready(self) -> None:
         """Log a change of readiness and notify its listeners."""
         reason = self._runtime.ready()
-        timeless = _SECONDS.sub("", reason)  # The growing duration of a hung write would flood the log.
+        timeless = _PROGRESS.sub("", reason)  # A hung write or a long copy would flood the log.
         if timeless == self._not_ready_reason:
             return
         self._not_ready_reason = timeless

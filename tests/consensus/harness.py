@@ -196,6 +196,8 @@ class ListApplication:
 class Host:
     """A machine with at most one node running on it."""
 
+    databases = NO_DATABASES[0]
+
     def __init__(self, cluster: Cluster, name: str) -> None:
         self.cluster = cluster
         self.name = name
@@ -244,7 +246,8 @@ class Host:
             random.Random(f"{self.cluster.seed}/{self.name}/{self.store.incarnation}"),
             self._wake,
             lambda work, done: self.tasks.append((work, done)),
-            *NO_DATABASES,
+            self.databases,
+            NO_DATABASES[1],
         )
         return self.node
 

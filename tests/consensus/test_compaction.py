@@ -170,6 +170,16 @@ def test_steady_renewals_never_add_up_to_a_burst():
     assert host.store.snapshot is None
 
 
+def test_steady_work_beside_sealed_rows_gets_snapshots():
+    cluster, host = calm_cluster()
+    host.application.sealed.written = 1
+    host.application.prepare = lambda payload: True
+    apply_work(cluster, BURST // 2, per_s=100)
+    assert host.store.snapshot is None
+    apply_work(cluster, BURST // 2, per_s=100)
+    assert host.store.snapshot is not None
+
+
 def test_small_bursts_never_add_up_to_a_large_one():
     cluster, host = calm_cluster()
     for _ in range(10):

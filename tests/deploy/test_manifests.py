@@ -117,7 +117,7 @@ def test_voter_resources_fit_default_limits():
     memory = replicated["template"]["spec"]["containers"][0]["resources"]["limits"]["memory"]
     disk = replicated["volumeClaimTemplates"][0]["spec"]["resources"]["requests"]["storage"]
     limits = Settings().limits
-    assert int(memory.removesuffix("Gi")) << 30 > sizing.memory_needed(limits, limits.records_max, has_peers=True)
+    assert int(memory.removesuffix("Gi")) << 30 > sizing.memory_needed(limits, limits.live_records_max, has_peers=True)
     assert int(disk.removesuffix("Gi")) << 30 > sizing.disk_needed(limits)
 
 

@@ -60,12 +60,11 @@ async def test_other_tenants_results_shorten_no_key(tmp_path):
 
         await cluster.advance(hours=29 * 24)
         async with serving(cluster, "other") as other:
-            await other.idempotent(key=str)(export)(100)
-            await other.idempotent(key=str)(export)(101)
+            with pytest.raises(tenure.LimitReached):
+                await other.idempotent(key=str)(export)(100)
         await cluster.restart()
         async with serving(cluster, "other") as other:
-            with pytest.raises(tenure.ResultNotKept):
-                await other.idempotent(key=str)(export)(0)
+            assert await other.idempotent(key=str)(export)(0) == bytes(100_000)
         async with serving(cluster, invoice=invoice) as agent:
             assert (await pay(agent)).repeated
             assert not (await agent.trigger_job("invoice", key="short")).repeated

@@ -1,10 +1,11 @@
-"""Sidecars with default settings and too little memory reject new keys, restart, and keep every key."""
+"""Sidecars with default settings and little memory store finished keys on disk, and reject too many others."""
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
 import os
+import shutil
 import tempfile
 from pathlib import Path
 
@@ -65,22 +66,23 @@ def connect(node):
         yield agent
 
 
-def fill(node, result):
-    """Write keys until they are rejected, and return them. Each key that has begun can also complete."""
+def fill(node, error_bytes):
+    """Write retryable keys, which stay in memory, until they are rejected. Each key that has begun can also end."""
     keys = set()
+    error = os.urandom(error_bytes // 2).hex()
 
-    def complete(begun):
+    def fail(begun):
         keys.update(each["key"] for each in begun)
-        agent.call("complete_record", [each | {"attempt": 1, "result": result} for each in begun])
+        agent.call("fail_record", [each | {"attempt": 1, "retryable": True, "error": error} for each in begun])
 
     with connect(node) as agent:
-        agent.fill("begin_record", lambda n: {"key": f"order-{n}"}, "RECORDS_FULL", batch=50, then=complete)
+        agent.fill("begin_record", lambda n: {"key": f"order-{n}"}, "RECORDS_FULL", batch=50, then=fail)
     return keys
 
 
-def list_keys(node):
+def list_keys(node, state=dedup_pb2.RECORD_STATE_RETRYABLE):
     keys = set()
-    request = dedup_pb2.ListRecordsRequest(tenant="default", page_size=1_000, state=dedup_pb2.RECORD_STATE_COMPLETED)
+    request = dedup_pb2.ListRecordsRequest(tenant="default", page_size=1_000, state=state)
     with grpc.insecure_channel(node.address, [("grpc.max_receive_message_length", -1)]) as channel:
         while True:
             page = dedup_pb2_grpc.DedupServiceStub(channel).ListRecords(request, timeout=START_S)
@@ -119,16 +121,16 @@ def list_memory_warnings(node):
     return [each for each in get_status(node).warnings if "MB of memory" in each]
 
 
-@pytest.mark.parametrize("result_bytes", [40, 4_000])
-def test_capped_node_rejects_keys_and_restarts(tmp_path, limit_file, result_bytes):
+@pytest.mark.parametrize("error_bytes", [40, 4_000])
+def test_capped_node_rejects_keys_and_restarts(tmp_path, limit_file, error_bytes):
     limit_file.write_text(str(CAP_BYTES))
     node = one(tmp_path, **DEFAULT_TIMING)
     node.use_prelude(f"open({str(limit_file.with_name('cgroup.procs'))!r}, 'wb', 0).write(b'0')")
     try:
         start(node)
         assert not list_memory_warnings(node)
-        keys = fill(node, os.urandom(result_bytes))
-        assert len(keys) > 20 * MB // (result_bytes + 1_000)
+        keys = fill(node, error_bytes)
+        assert len(keys) > 20 * MB // (error_bytes + 1_000)
         for command in (["cluster", "snapshot"], ["backup", "save", str(tmp_path / "full.backup")]):
             assert run([*command, "--address", node.address, "--timeout", "60s"]) == 0
 
@@ -145,6 +147,29 @@ def test_capped_node_rejects_keys_and_restarts(tmp_path, limit_file, result_byte
         node.kill()
 
 
+def test_results_of_twice_the_memory_survive_restart_and_backup(tmp_path, limit_file):
+    limit_file.write_text(str(CAP_BYTES))
+    node = one(tmp_path, **DEFAULT_TIMING)
+    node.use_prelude(f"open({str(limit_file.with_name('cgroup.procs'))!r}, 'wb', 0).write(b'0')")
+    result = os.urandom(800_000)
+    keys = [{"key": f"report-{number}"} for number in range(2 * CAP_BYTES // len(result))]
+    try:
+        start(node)
+        with connect(node) as agent:
+            for key in keys:
+                agent.call("begin_record", [key])
+                agent.call("complete_record", [key | {"attempt": 1, "result": result}])
+        node.kill()
+        start(node)
+        assert run(["backup", "save", str(tmp_path / "full.backup"), "--address", node.address]) == 0
+        assert (tmp_path / "full.backup").stat().st_size > 2 * CAP_BYTES
+        assert len(list_keys(node, dedup_pb2.RECORD_STATE_COMPLETED)) == len(keys)
+        assert accepts_new_key(node) and not list_memory_warnings(node)
+    finally:
+        node.kill()
+        shutil.rmtree(tmp_path)
+
+
 def test_smallest_voter_limits_the_cluster(tmp_path):
     nodes = three(tmp_path, **DEFAULT_TIMING)
     small = nodes["n3"]
@@ -157,7 +182,7 @@ def test_smallest_voter_limits_the_cluster(tmp_path):
     try:
         start(*nodes.values())
         lead(nodes["n1"])
-        keys = fill(nodes["n1"], os.urandom(4_000))
+        keys = fill(nodes["n1"], 4_000)
         assert len(keys) < CAP_BYTES // (3 * 4_000)
         assert "200 MB of memory of n3" in list_memory_warnings(nodes["n1"])[0]
 

@@ -5,6 +5,7 @@ from types import SimpleNamespace
 from sidecar.config.settings import Settings
 from sidecar.consensus.connection import TransportCounters
 from sidecar.consensus.files import DiskSpace
+from sidecar.consensus.sealed.database import SqliteDatabases
 from sidecar.core import commands as c
 from sidecar.core.jobs.specification import JobSpec, Schedule, ScheduleKind
 from sidecar.core.kernel.field_bounds import TTL_MAX_MS
@@ -58,6 +59,7 @@ class Voter(ProposingHost):
 
     def boot(self):
         fleet = self.cluster
+        self.databases = SqliteDatabases(fleet.directory / self.name)
         self.metrics = Metrics()
         self.machine = Machine()
         tuning = ProposerSettings(inflight_max=INFLIGHT_MAX, compare_ms=MINUTE_MS)

@@ -32,6 +32,13 @@ def add_record(fleet, name):
     return [c.ResolveRecord(tenant="t", key=name, attempt=1, resolution=c.Resolution.FORGET, **WHO)]
 
 
+def add_retryable_record(fleet, name):
+    about = {"tenant": "t", "key": name, "session": fleet.agents[0]}
+    fleet.do(c.BeginRecord(**about))
+    fleet.do(c.FailRecord(**about, attempt=1, retryable=True, error="x" * 2_000))
+    return [c.ResolveRecord(tenant="t", key=name, attempt=1, resolution=c.Resolution.FORGET, **WHO)]
+
+
 def add_paused_job(fleet, name):
     fleet.define(name)
     fleet.pause(name)
@@ -77,7 +84,7 @@ def fill_every_store(fleet):
     fleet.join()
     fleet.define(overlap=Overlap.ALLOW, concurrent_max=20)
     fleet.handlers[JOB] = keep_running
-    undo = fill(fleet, 9, add_waiting_session, add_record, add_paused_job, add_run, add_token)
+    undo = fill(fleet, 9, add_waiting_session, add_record, add_retryable_record, add_paused_job, add_run, add_token)
     fleet.expect(after=7)
     used = {kind: fleet.machine.usage[kind].total for kind in KINDS}
     return undo, used | {"occurrences": 9, "step_bytes": used["step_bytes"] * 4 // 3}
