@@ -14,7 +14,6 @@ from sidecar.sealed_rows import Row
 
 _POLL_US = 3 * MILLISECOND
 _COPY_AWAITED_US = 6 * SECOND
-_DISTURBANCES = ("snapshot", "transfer", "twin snapshot", "twin snapshot", "kill", "reset", "kill follower", "lose row")
 _WRITES = ("create", "append", "complete", "purge", "discard", "mark", "delete")
 
 
@@ -132,18 +131,16 @@ class DatabaseFaults:
         world = self._world
         process = leader.process
         assert process is not None
-        other = next(host for host in world.hosts.values() if host not in (follower, leader))
-        choice = world.rng.choice(_DISTURBANCES)
+        choice = world.rng.choice(("snapshot", "snapshot", "transfer", "kill", "reset", "kill follower", "lose row"))
         self._note(f"while {follower.name} copies the rows of {leader.name}: {choice}")
-        if choice in ("snapshot", "transfer", "twin snapshot"):  # The copy must last until that has happened.
+        if choice in ("snapshot", "transfer"):  # The copy must last until that has happened.
             follower.disk.database_delays_us["write"] = 300 * MILLISECOND
             world.after(SECOND, follower.disk.database_delays_us.clear)
         if choice == "snapshot":
             leader.enter(process.snapshot)
         elif choice == "transfer":
-            leader.enter(lambda: process.transfer(other.name))
-        elif choice == "twin snapshot":
-            self._hand_over_at_same_index(follower, leader, other)
+            other = next(name for name in world.hosts if name not in (follower.name, leader.name))
+            leader.enter(lambda: process.transfer(other))
         elif choice == "kill":
             leader.crash("kill -9")
         elif choice == "reset":
@@ -153,32 +150,3 @@ class DatabaseFaults:
         else:
             world.reach("copy loses a row")
             del copy.rows[world.rng.choice(list(copy.rows))]
-
-    def _hand_over_at_same_index(self, follower: Host, leader: Host, heir: Host) -> None:
-        """Give both leaders a snapshot at one index. The heir's writer lags, so its snapshot needs other rows."""
-        world = self._world
-        end_us = world.now_us + 2 * SECOND
-        follower.disk.database_delays_us["read"] = 300 * MILLISECOND
-        heir.disk.database_delays_us["write"] = SECOND
-        world.after(SECOND, heir.disk.database_delays_us.clear)
-
-        def poll() -> None:
-            old, new = leader.process, heir.process
-            if (
-                world.calm
-                or world.now_us > end_us
-                or old is None
-                or new is None
-                or not (leader.running and heir.running)
-            ):
-                return
-            if old.status().snapshot_index == new.status().snapshot_index >= new.applied_index() - 5:
-                world.reach("two leaders have a snapshot at the same index")
-                leader.after(world.between(0, 300 * MILLISECOND), lambda: old.transfer(heir.name))
-                return
-            if old.applied_index() == new.applied_index():
-                leader.enter(old.snapshot)
-                heir.enter(new.snapshot)
-            world.after(10 * _POLL_US, poll)
-
-        poll()

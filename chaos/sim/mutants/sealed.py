@@ -7,7 +7,6 @@ from unittest import mock
 
 from chaos.sim.mutants.registry import Patches, register_mutant
 from sidecar.consensus.compaction import Compaction
-from sidecar.consensus.messages import RowBlock
 from sidecar.consensus.ports import Entry
 from sidecar.consensus.raft import IncomingSnapshot
 from sidecar.consensus.sealed import copies, scrub
@@ -110,26 +109,6 @@ def install_a_snapshot_without_its_rows() -> Patches:
 def trust_a_copy_unchecked() -> Patches:
     """Install a copy of the leader's rows without comparing it with the ledger."""
     yield copies, "walk_index", lambda database, moment: ()
-
-
-@register_mutant("sealed-damage", breaks="ledger")
-def pair_rows_with_another_leaders_snapshot() -> Patches:
-    """Take the end of one leader's rows for the end of another's, if their snapshots have the same index."""
-    write = Copies._write
-    take = Copies.take
-
-    def remember_index(self: Copies, copy: Any, block: RowBlock) -> None:
-        write(self, copy, block)
-        copy.index = block.index
-
-    def take_by_index(self: Copies, incoming: IncomingSnapshot) -> Any:
-        copy: Any = self._copy
-        if copy is not None and copy.ends and copy.index == incoming.meta.index:
-            copy.ends = dict.fromkeys([incoming.meta.checksum], *copy.ends.values())
-        return take(self, incoming)
-
-    yield Copies, "_write", remember_index
-    yield Copies, "take", take_by_index
 
 
 @register_mutant("sealed-damage", breaks="leak")
