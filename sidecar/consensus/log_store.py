@@ -292,6 +292,7 @@ class SqliteLogStore:
                 _State(format=FORMAT, cluster_id=self._identity.cluster_id, node_id=self._identity.node_id)
             )
             connection.execute("INSERT INTO state VALUES (1, ?, ?)", (zlib.crc32(body), body))
+            connection.pragma("journal_mode", "WAL")  # A crash during a later switch would leave a rollback journal.
         finally:
             connection.close()
         sync_folder(self._folder)  # The watermark's name must be durable before the database's.
