@@ -258,7 +258,7 @@ def compact_beyond_the_snapshot() -> Patches:
     """Truncate the log past the snapshot, which drops the entries committed while the snapshot was being written."""
     compacted = Raft.compact_log
 
-    def compact_all(self: Raft, meta: Any, keep_entries: int, keep_bytes: int) -> None:
+    def compact_all(self: Raft, meta: Any, keep_entries: int, keep_bytes: int, *, waits: bool = False) -> None:
         compacted(self, meta, 0, 0)
         if self.commit_index() > self.first_index() + 1:
             self.store.truncate_to(self.commit_index() - self.first_index() - 1)

@@ -39,9 +39,10 @@ def test_request_forgets_few_records(monkeypatch):
 
 def test_keys_are_bounded_by_memory_and_disk():
     world = World(level=LEVEL)
+    world.do(c.BeginRecord(tenant="t", key="running", session=world.session))
     begin = c.BeginRecord(tenant="t", key="a", session=world.session)
     for limit in ("live_records_max", "live_record_bytes_max", "record_disk_bytes_max"):
-        world.do(c.SetLimits(limits=c.Limits(**{limit: 0})))
+        world.do(c.SetLimits(limits=c.Limits(**{limit: 1})))
         assert isinstance(world.do(begin), Rejected), limit
     world.do(c.SetLimits(limits=c.Limits()))
     assert world.do(begin).attempt == 1
