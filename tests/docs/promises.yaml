@@ -582,6 +582,34 @@ docs/start/guarantees.md:
       - tests/end_to_end/test_restarts.py::test_follower_with_a_bug_is_repaired
 
   - quotes:
+      - "A stored key never looks new, and keeps its result until it expires"
+    reading: That holds through restarts, copies, an upgrade and a full disk.
+    tests:
+      - tests/core/coordination/test_sealed_records.py::test_place_of_a_row_changes_no_answer
+      - tests/end_to_end/test_sealed_keys.py::test_keys_survive_restart_and_restore
+      - tests/sealed/test_kills.py::test_follower_killed_in_transfers_loses_no_key
+      - tests/sealed/test_disk_limit.py::test_full_disk_is_an_outage_until_it_grows
+      - tests/upgrade/test_sealed_keys.py::test_full_store_upgrades_under_load
+
+  - quotes:
+      - "It may lose any other write in a crash"
+    reading: A power loss before any sync loses no acknowledged key, whichever unsynced writes it drops.
+    tests:
+      - tests/sealed/test_power_loss.py::test_only_voter_survives_power_loss_at_each_sync
+      - tests/sealed/test_power_loss.py::test_follower_survives_power_loss_at_each_sync_of_a_copy
+
+  - quotes:
+      - "A node that reads a damaged one answers nothing from it"
+      - "Each node therefore compares all its keys with the replicated totals"
+    reading: A flipped bit or a zeroed page gives no wrong answer, and the scrub finds each old or misplaced page that hides a key.
+    tests:
+      - tests/consensus/sealed/test_damage.py::test_flipped_bit_is_noticed_or_harmless
+      - tests/consensus/sealed/test_damage.py::test_zeroed_page_is_noticed_or_harmless
+      - tests/consensus/sealed/test_damage.py::test_scrub_finds_each_lost_write_that_hides_a_key
+      - tests/end_to_end/test_sealed_keys.py::test_damaged_node_answers_nothing_wrong_and_heals
+      - tests/end_to_end/test_sealed_keys.py::test_damaged_single_node_stops_and_stays_stopped
+
+  - quotes:
       - "A run lasts at most seven days"
     reading: A week is accepted, and a longer timeout is rejected rather than shortened.
     tests:
