@@ -30,7 +30,6 @@ STEADY_DAY = 32  # Keys and history have started to expire.
 
 
 def save_state(node: Node, state_dir: Path) -> None:
-    assert node.database is not None
     state_dir.mkdir(exist_ok=True)
     shutil.copy(node.database.path, state_dir / footprint.DATABASE)  # Its WAL is empty after each write.
     with (state_dir / footprint.SNAPSHOT).open("wb") as file:
@@ -42,7 +41,7 @@ async def simulate(days: int, scale: int, state_dir: Path) -> Subscribers:
     limits = {f"limits_{each}": most // scale for each, most in list_defaults(scale).items()}
     began_s = time.monotonic()
     with tempfile.TemporaryDirectory() as folder:
-        async with running_node(Path(folder), has_database=True, **limits) as node:
+        async with running_node(Path(folder), **limits) as node:
             await node.command(c.SetClusterName(cluster="bench"))
             customers = Subscribers(node, scale)
             for day in range(1, days + 1):

@@ -12,13 +12,14 @@ from contextlib import AbstractContextManager
 from functools import partial
 from pathlib import Path
 from typing import Any
+from unittest.mock import patch
 
 from google.protobuf.message_factory import GetMessageClass
 
 from sidecar.config.settings import Settings
 from sidecar.consensus.files import disk_space
 from sidecar.consensus.ports import Role
-from sidecar.consensus.sealed.database import SqliteDatabase, SqliteDatabases
+from sidecar.consensus.sealed.database import SqliteDatabases
 from sidecar.core import commands as c
 from sidecar.core.coordination.record_rows import Record
 from sidecar.core.jobs.sweeps import SLICE_MS
@@ -30,7 +31,7 @@ from sidecar.duties.notifier import Notifier
 from sidecar.duties.scheduler import Scheduler
 from sidecar.duties.webhook_responses import Attempt
 from sidecar.host.clock import SystemClock
-from sidecar.sealed_rows import Found, Moment
+from sidecar.sealed_rows import Found, Moment, Query
 from sidecar.server.assembly import Assembly
 from sidecar.server.sampler import Sampler
 from sidecar.services.calls.access.authentication import ANYBODY
@@ -75,7 +76,7 @@ class Node:
         self.meter: Meter = contextlib.nullcontext
         self.reads: set[str] = set()  # the names of the measurements that appended nothing to the log
         self._index = 0
-        self.database: SqliteDatabase | None = None  # Without one, all sealed rows stay in memory.
+        self.database = SqliteDatabases(folder).get(1)
         self._proposer.start(self, self._wake)
         self._proposer.attach(self, self._wake, lambda when_s: None)  # its timer would fire during an arbitrary call
         self._proposer.on_role_change.clear()  # the background tasks run only through ``poll``
@@ -92,8 +93,8 @@ class Node:
         """Apply a command without measuring it, and return its result."""
         self.clock.now_ms += COMMAND_MS
         stamp = c.Stamp(self._proposer.cluster_now_ms(), self.clock.wall_ms())
-        while self.database is not None and not self.machine.want_rows([command]):
-            self._fetch_rows(self.database)
+        while self.machine.sealed.written and not self.machine.want_rows([command]):
+            self._fetch_rows()
         result, _ = self.machine.apply(stamp, c.Request(command=command, by=by))
         assert not isinstance(result, Rejected), f"{command} was rejected: {result}"
         return result
@@ -145,9 +146,11 @@ class Node:
     # ---- in place of the keeper of sealed rows ---------------------------------------------------------------------
 
     def write_rows(self) -> None:
-        """Move the sealed rows to the database, and delete those that have ended."""
-        assert self.database is not None
+        """Move the sealed rows to the database, and delete those that have ended. Until then, they are in memory."""
         sealed = self.machine.sealed
+        if not self.database.path.exists():
+            self.database.create()
+            self.database.complete(0)
         if rows := [change.row for change in sealed.unwritten]:
             self.database.append(rows)
             sealed.note_written(sealed.serial)
@@ -155,14 +158,17 @@ class Node:
         while self.database.purge(Moment(sealed.written, self.machine.stamp.cluster_ms)):
             pass
 
-    def _fetch_rows(self, database: SqliteDatabase) -> None:
+    def _fetch_rows(self) -> None:
         query = self.machine.sealed.take_query()
         assert query is not None
-        self.machine.sealed.supply(query, database.select(query))
+        self.machine.sealed.supply(query, self.database.select(query))
+
+    def select(self, query: Query, timeout_s: float, done: Callable[[Found | None], None]) -> None:
+        done(self.database.select(query))
 
     def look_up(self, tenant: str, key: str) -> Record | None:
         read = self.machine.plan_lookup(tenant, key)
-        return read.finish(self.database.select(read.query) if self.database and read.query else Found([]))
+        return read.finish(self.database.select(read.query) if read.query else Found([]))
 
     # ---- in place of Raft ----------------------------------------------------------------------------------------
 
@@ -174,8 +180,8 @@ class Node:
             self.clock.now_ms += self._proposer.settings.renewal_window_ms  # A renewal waits for others.
         while entry := self._proposer.next_entry():
             self._index += 1
-            while self.database is not None and not self._proposer.prepare(entry):
-                self._fetch_rows(self.database)
+            while self.machine.sealed.written and not self._proposer.prepare(entry):
+                self._fetch_rows()
             self._proposer.apply(self._index, entry)
             self._proposer.settle()
 
@@ -215,9 +221,7 @@ class Node:
 
 
 @contextlib.asynccontextmanager
-async def running_node(
-    folder: Path, level: int = LEVEL, *, has_database: bool = False, **settings: Any
-) -> AsyncIterator[Node]:
+async def running_node(folder: Path, level: int = LEVEL, **settings: Any) -> AsyncIterator[Node]:
     """Yield an empty node whose data directory is ``folder``. It has no peers, so it opens no port."""
     peers = {"n1": f"127.0.0.1:{free_ports(1)[0]}"}
     alone: dict[str, Any] = {"node_id": "n1", "peers": peers, "bootstrap": True, "insecure": True}
@@ -229,7 +233,6 @@ async def running_node(
         await assembly.transport.stop()  # its timer follows the real clock, and would fire during an arbitrary call
         cleanup.callback(assembly.runtime.proposer.stop)
         node = Node(assembly, clock, level)
-        if has_database:
-            node.database = cleanup.enter_context(contextlib.closing(SqliteDatabases(folder))).create()
-            node.database.complete(0)
+        cleanup.callback(node.database.close)
+        cleanup.enter_context(patch.object(assembly.runtime, "select", node.select))
         yield node

@@ -120,6 +120,7 @@ def complete_records(node: Node, count: int) -> None:
     for number in range(count):
         node.apply(c.BeginRecord(tenant=GROWN.tenant, session=session, key=f"grown/{number}"))
         node.apply(c.CompleteRecord(tenant=GROWN.tenant, session=session, key=f"grown/{number}", attempt=1))
+    node.write_rows()
 
 
 def store_steps(node: Node, count: int) -> None:

@@ -10,7 +10,7 @@ the results of 200 random keys. The phases are:
 
 Another 30 keys a second arrive during a restart, a backup and a catch-up. Only Tenure has a backup and a catch-up.
 "own MB" is the peak of anonymous and shared memory. "pause" is the longest block of the event loop, or 10 ms if all
-were shorter, and "pause CPU" is the most CPU time during one block. Use that on a busy machine.
+were shorter, and "pause CPU" is the most CPU time of all its threads during one block.
 
 The exit status is 1 if a node exits, a key is lost or rejected, or a measurement fails.
 """

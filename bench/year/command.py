@@ -52,7 +52,7 @@ async def simulate(name: str, days: int = 0, scale: int = 1) -> tuple[int, Check
     with tempfile.TemporaryDirectory() as folder, ExitStack() as patches:
         for module, constant in SCALED_CONSTANTS:
             patches.enter_context(patch.object(module, constant, max(1, getattr(module, constant) // scale)))
-        async with running_node(Path(folder), has_database=True, **limits) as node:
+        async with running_node(Path(folder), **limits) as node:
             await node.command(c.SetClusterName(cluster="bench"))
             customer = CUSTOMERS[name](node, scale)
             checker = Checker(customer)
