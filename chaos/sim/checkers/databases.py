@@ -101,4 +101,4 @@ class DatabaseChecker:
 def _read_moment(snapshot: bytes) -> Moment:
     stored = Stored(decode_snapshot(split_roster(snapshot)[1]).machine)
     values: Saved = {STAMP: stored.value(STAMP), SERIAL: stored.value(SERIAL)}
-    return find_moment(values | {LINES: stored.rows(LINES), UNWRITTEN: stored.rows(UNWRITTEN)})
+    return find_moment({**values, LINES: stored.rows(LINES), UNWRITTEN: stored.rows(UNWRITTEN)})
