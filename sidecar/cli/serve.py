@@ -38,6 +38,9 @@ def serve(flags: Sequence[str]) -> int:
     if loaded.settings.join:
         from sidecar.relay.process import run
     else:
+        # APSW finds its checksum extension through this module, which needs tempfile only for zipped packages.
+        with _replace_modules({"tempfile": _Placeholder("unused", (), {})}):
+            import importlib.resources  # noqa: F401
         # pysyncobj imports cryptography for its own encryption, which Tenure does not use. Blocking it saves 6.5 MB.
         with _replace_modules({"cryptography": None}):
             from sidecar.server.process import run
