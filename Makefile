@@ -12,7 +12,7 @@ MANIFESTS := pyproject.toml $(CONSTRAINTS) clients/python/src/tenure/version.py
 # Which smoke tests `make smoke` runs.
 SMOKE ?= agent llm
 # Scenarios of `make chaos`, or a list of them.
-CHAOS ?= election poller final-answers sick-replicas leader-lost agents-stumble all-at-once disks-and-clocks disk-rolled-back slow-disks slow-names narrow-links overload
+CHAOS ?= election poller final-answers sick-replicas leader-lost agents-stumble all-at-once disks-and-clocks disk-rolled-back slow-disks slow-names narrow-links stored-keys overload
 # Seeds and profiles of `make sim`.
 SEEDS ?= 0-9
 PROFILE ?= all

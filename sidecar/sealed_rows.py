@@ -18,8 +18,9 @@ from zlib import crc32
 
 import msgspec
 
-# A node applies nothing while its unwritten rows take more memory than this. Its new keys are rejected much earlier.
+# A node applies nothing while its unwritten rows take more memory than this. From a part of it, it rejects new keys.
 UNWRITTEN_BYTES_MAX = 64 << 20
+UNWRITTEN_SHED_PART = 4
 
 Totals = dict[int, tuple[int, int]]  # for each ``until_ms``: the number of rows, and the sum of their checksums
 

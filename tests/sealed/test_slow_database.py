@@ -169,6 +169,7 @@ async def test_hung_writer_rejects_only_new_keys(tmp_path):
                 for _ in range(UNWRITTEN_MAX // 20_000):
                     unwritten = await cluster.store(keys, 1, 20_000)
             assert 0 < metric(node, "sealed_unwritten_bytes") < UNWRITTEN_MAX
+            await eventually(lambda: HUNG in str(node.get("readyz")[1]), WAIT_S)
             for key in old:
                 assert await repeat_when_admitted(keys, key) == result_of(key)
             await keys.expect_stored(unwritten, 20_000)

@@ -22,7 +22,7 @@ from sidecar.consensus.messages import TYPE_PAYLOAD
 from sidecar.consensus.ports import Background, CorruptStore, Database, Databases, Entry, Loan, SealedState
 from sidecar.consensus.raft import Raft
 from sidecar.consensus.sealed.scrub import Scrub
-from sidecar.sealed_rows import UNWRITTEN_BYTES_MAX, Found, Moment, Query
+from sidecar.sealed_rows import UNWRITTEN_BYTES_MAX, UNWRITTEN_SHED_PART, Found, Moment, Query
 
 logger = logging.getLogger("tenure.consensus")
 
@@ -150,8 +150,12 @@ class Keeper:
         return entry.command[0] != TYPE_PAYLOAD or self._application.prepare(entry.command[1:])
 
     def waited_s(self) -> float:
-        """Return how long the next entry has waited for the database."""
-        return 0.0 if self._waiting_since_s is None or self._raft.damage else self._now() - self._waiting_since_s
+        """Return how long the next entry has waited for the database, or else the keys that are being rejected."""
+        since_s = self._waiting_since_s
+        is_shedding = self._application.sealed.unwritten_bytes > UNWRITTEN_BYTES_MAX // UNWRITTEN_SHED_PART
+        if since_s is None and is_shedding and self._is_writing:
+            since_s = self._write_due_s - WRITE_DELAY_S  # when that write began
+        return 0.0 if since_s is None or self._raft.damage else self._now() - since_s
 
     def _read(self, state: SealedState) -> None:
         """Start one read for the next entries of the log."""
