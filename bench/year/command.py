@@ -25,6 +25,7 @@ from sidecar.core import commands as c
 from sidecar.core.extensions.access import audit
 from sidecar.core.extensions.budgets import run_costs
 from sidecar.core.jobs import repeats
+from sidecar.core.kernel.commands import LIVE_RECORD_BYTES_MAX, LIVE_RECORDS_MAX
 from sidecar.core.kernel.levels import latest_defaults
 from sidecar.server.process import GARBAGE_AFTER
 
@@ -41,7 +42,7 @@ ROUNDS_PER_STATUS = 12
 def list_defaults(scale: int) -> dict[str, int]:
     """Return the limits to divide by ``scale``. Those of live records are no settings, so all records must fit them."""
     defaults = latest_defaults(c.Limits)
-    live = {"records_max": defaults.live_records_max, "record_bytes_max": defaults.live_record_bytes_max}
+    live = {"records_max": LIVE_RECORDS_MAX, "record_bytes_max": LIVE_RECORD_BYTES_MAX}
     return {each: getattr(defaults, each) for each in SCALED_LIMITS} | live if scale > 1 else {}
 
 
