@@ -1,6 +1,7 @@
 """Finished keys live on the disks of real nodes: through restarts, catch-ups, damage, backups and restores."""
 
 import shutil
+import unicodedata
 
 import grpc
 import pytest
@@ -13,7 +14,7 @@ from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.process
 
-KEYS = names(600)
+KEYS = names(300) + names(300, "müller")
 LATER = names(600, "later")
 LARGE = 20_000
 SHORT_LOG = {"snapshot_entries": 100}
@@ -54,6 +55,8 @@ async def test_keys_survive_restart_and_restore(tmp_path):
         node.start()
         await node.ready()
         async with keys_at(node) as keys:
+            apart = unicodedata.normalize("NFD", KEYS[-1])
+            assert (await keys.begin(apart)).record.result == result_of(KEYS[-1])
             await keys.expect_stored(KEYS + LATER)
             assert [each.key for each in await keys.list(page_size=77)] == sorted(KEYS + LATER)
         await command("backup", "save", tmp_path / "backup", "--address", node.address)

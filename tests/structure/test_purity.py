@@ -12,7 +12,7 @@ pytestmark = pytest.mark.gate
 
 PURE = {
     "__future__", "abc", "collections", "enum", "functools", "hashlib", "heapq", "itertools", "operator", "typing",
-    "bisect", "zlib", "types", "struct", "msgspec", "re",
+    "bisect", "zlib", "types", "struct", "msgspec", "re", "unicodedata",
 }  # fmt: skip
 
 

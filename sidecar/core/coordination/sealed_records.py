@@ -4,13 +4,15 @@ Rules
   * A plain record is sealed when it completes or finally fails. Only an operator or its expiry can still change it.
   * A change removes the sealed row, and stores the record again. A repeated key only reads.
   * An apply reads only the keys that its commands name. Jobs also look for keys that no command names, so keys of
-    their forms are never sealed.
+    their forms are never sealed. Nor is a key that release 0.1.0 has stored without normalizing it, because the
+    services must find its form before they name it.
 """
 
 from __future__ import annotations
 
 import heapq
 import re
+import unicodedata
 from collections.abc import Callable
 from typing import Generic, NamedTuple, TypeVar
 
@@ -47,7 +49,16 @@ class Listing(NamedTuple):
 
 def can_seal(record: Record) -> bool:
     is_plain = record.effect is None and record.triggered is None and record.rejected_for is None
-    return is_plain and record.state in _FINAL and not record.extended and not _OF_JOB.match(record.key)
+    is_final = record.state in _FINAL and not record.extended
+    return is_plain and is_final and not _OF_JOB.match(record.key) and _is_composed(record.key)
+
+
+def _is_composed(key: str) -> bool:
+    """Return whether a key is in NFC. Only the characters of Unicode 3.2 count, so that all Python versions agree."""
+    if key.isascii():
+        return True
+    known = (each for each in key if unicodedata.ucd_3_2_0.category(each) != "Cn")
+    return unicodedata.is_normalized("NFC", "".join(known))
 
 
 def row_key(tenant: str, key: str) -> bytes | None:

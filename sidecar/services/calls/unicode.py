@@ -50,7 +50,7 @@ class NameNormalizer:
         self._stored: dict[str, Callable[[str, str], object]] = {
             _LEASES: machine.lease,
             _JOBS: machine.has_job,
-            _RECORDS: machine.record,
+            _RECORDS: machine.live_record,  # A record under another form is never sealed.
         }
 
     def normalize(self, request: Any, tenant: str, names: Iterable[Named]) -> None:

@@ -128,6 +128,14 @@ def test_key_that_was_not_fetched_stops_the_apply():
         world.machine.apply(c.Stamp(world.now_ms, 0), c.Request(command=c.BeginRecord(**world.owner, key="charge")))
 
 
+def test_unnormalized_key_stays_in_memory():
+    world = Keys(11)
+    for key in ("caf\u00e9", "cafe\u0301", "\u212b", "\ud55c", "\u1112\u1161\u11ab", "\U0001f600"):
+        world.store(key)
+    live = [each.key for each in world.machine.live_records("t", "", "", 10)]
+    assert live == ["cafe\u0301", "\u1112\u1161\u11ab", "\u212b"]
+
+
 def test_migration_runs_in_slices_and_changes_no_record(monkeypatch):
     monkeypatch.setattr(records, "SEALED_PER_SLICE", 2)
     world = Keys(10)
