@@ -1,8 +1,11 @@
 """The smallest voter's disk limits the keys, and neither they nor scheduled backups fill it."""
 
+import asyncio
+
 import grpc
 import pytest
 
+from sidecar.cli.app import run
 from tests.sealed.cluster import SHRUNK, Cluster, ask, cli, set_fault, status_shows
 from tests.sealed.faults import measure_use
 from tests.support.stored_keys import WAIT_S, keys_at, metric, written
@@ -55,6 +58,8 @@ async def test_full_disk_is_an_outage_until_it_grows(tmp_path):
             await fill(cluster, keys)
             await status_shows(node, OUTAGE)
             assert metric(node, "new_keys_rejected") == 1
+            assert OUTAGE in await cli(node, "status", "-o", "wide")
+            assert await asyncio.to_thread(run, ["status", "--all", "--address", node.address]) == 1
             await cluster.check()
             await written(node)
             # A catch-up would need the space for a second database.

@@ -20,6 +20,7 @@ from sidecar.story.problems.listing import count_unlisted, list_problems
 from sidecar.story.problems.nodes import list_voters
 from sidecar.text import display
 from sidecar.text.money import is_used_up
+from sidecar.text.warnings import rejects_keys
 
 RECENT_MAX = 10
 LOST_MAX = 3
@@ -29,7 +30,7 @@ RESTART_MS = 30_000
 
 
 async def show_all(target: Target) -> None:
-    """Print the overview. Exit with status 1 for a troubled job, an alerting election or an unavailable voter."""
+    """Print the overview. Exit with status 1 for an outage, a troubled job, an alerting election or a lost voter."""
     now: overview_pb2.GetOverviewResponse = await calls.send(target, overview_pb2.GetOverviewRequest(), ready=False)
     if target.json:
         target.print(calls.as_dict(now))
@@ -38,7 +39,8 @@ async def show_all(target: Target) -> None:
     else:
         print_verdict(target, now.status, now)
     is_alerting = any(each.election.alerting for each in now.troubled_elections)
-    if now.troubled_total or is_alerting or _lacks_voter(now) or not now.status.ready:
+    is_full = any(rejects_keys(each.limit, each.used, each.of) for each in now.limits)
+    if now.troubled_total or is_alerting or is_full or _lacks_voter(now) or not now.status.ready:
         raise SystemExit(REFUSED)
 
 

@@ -41,9 +41,9 @@ async def status(
         bool,
         Option(
             "--all",
-            help="List more than three problems of a kind. Exit status 1 if a voter, a job, or an election with an "
-            "owner needs attention. 'No leader' counts only after five minutes, unless it follows failing terms. "
-            "An unreachable voter counts after 30 s.",
+            help="List more than three problems of a kind. Exit status 1 if new keys are rejected, or if a voter, a "
+            "job, or an election with an owner needs attention. 'No leader' counts only after five minutes, unless it "
+            "follows failing terms. An unreachable voter counts after 30 s.",
         ),
     ] = False,
 ) -> None:
@@ -79,6 +79,7 @@ async def status(
         return
 
     _print_node_status(now)
+    output.lines(each.sentence for each in (overview.problems if overview else ()) if each.state == "outage")
     output.lines(format_warnings(now, overview))
     show_totals(target, overview)
 
