@@ -109,8 +109,8 @@ def decode_rows(path: Path, file: BinaryIO, header: Header, moment: Moment) -> I
         count_into(totals, rows)
         yield rows
     if totals != moment.totals:
-        counts = f"it has {count_rows(totals)} of {count_rows(moment.totals)}"
-        raise corruption_error(path, f"the checksums of its stored keys are wrong; {counts}")
+        missing = count_rows(moment.totals) - count_rows(totals)
+        raise corruption_error(path, f"it lacks {missing} stored keys" if missing > 0 else "a key's checksum is wrong")
 
 
 def _read_rows_beside(snapshot: Path, moment: Moment) -> Iterator[list[Row]]:

@@ -22,7 +22,8 @@ _LIVE_ADVICE = "Settle keys in doubt, and give the nodes more memory. With enoug
 KEY_LIMITS = {
     "record_disk_bytes": (
         "the share of the smallest voter's disk for stored keys",
-        "Enlarge the smallest voter's volume, or free space on it, and start any voter that is down.",
+        "Enlarge the smallest voter's volume, or free space on it, and start any voter that is down. Keys get only "
+        "about a third of that space, because a catch-up needs a second copy.",
     ),
     "records": ("limits_records_max", "Raise or remove that setting on every node."),
     "record_bytes": ("limits_record_bytes_max", "Raise or remove that setting on every node."),

@@ -134,6 +134,8 @@ async def test_damaged_node_answers_nothing_wrong_and_heals(tmp_path, victim):
             await keys.expect_stored(LATER, size=LARGE)
         await all_ready(nodes)
         await eventually(lambda: not damaged.exists(), WAIT_S)
+        assert "Check its disk" in " ".join((await command("status", "--address", node.address)).split())
+        assert "empty directory" not in node.log.read_text()
 
 
 async def test_damaged_single_node_stops_and_stays_stopped(tmp_path):

@@ -32,6 +32,7 @@ READ_AHEAD_BYTES = 256 << 10  # of the log
 WRITTEN_ROWS = 1_000
 WRITTEN_BYTES = 1 << 20
 WRITE_DELAY_S = 2.0  # for a smaller batch
+DAMAGE_SHOWN_S = 86_400
 
 
 class Keeper:
@@ -57,6 +58,7 @@ class Keeper:
         self._is_writing = False
         self._write_due_s = 0.0
         self._reads = 0
+        self._damaged_s = -DAMAGE_SHOWN_S
         self._read_ahead_index = 0
         self._failure: BaseException | None = None
         self.is_blocked = False  # The next entry waits for a job, whose end wakes the node.
@@ -116,11 +118,16 @@ class Keeper:
             self.run(lambda: database.mark_damaged(error.reason), on_marked)
 
     def _note_damage(self, error: CorruptStore) -> None:
-        logger.critical("%s", error)
+        self._damaged_s = self._now()
         self._raft.damage = (
             f"its stored keys are damaged ({error.reason}), so it does not answer until it has copied the leader's. "
             "What to do: check its disk, and start any voter that is down"
         )
+        logger.critical("%s", self._raft.damage if self._raft.members else error)
+
+    def warnings(self) -> list[str]:
+        has_healed = not self._raft.damage and self._now() < self._damaged_s + DAMAGE_SHOWN_S
+        return ["this node has replaced damaged stored keys with the leader's. Check its disk"] if has_healed else []
 
     def lend(self, moment: Moment) -> Loan:
         """Keep a moment's rows until ``take_back``. It must be the stored snapshot's, or a later one."""

@@ -235,7 +235,8 @@ def _explain_limit(message: str, facts: Mapping[str, str]) -> str:
         return f"{message}. An operator can raise that quota: see `tenure tenant share --help`"
     message = message.replace(f"the limit {name} of", "the limit of")
     if (kind := name.removesuffix("_max")) in SEALED_KINDS:
-        return f"{message}. {KEY_LIMITS[kind][1].removesuffix('.')}"
+        what, remedy = KEY_LIMITS[kind]
+        return f"{message.partition(':')[0]}: {what} is full. {remedy.removesuffix('.')}"
     if name in Limits.__struct_fields__:
         remedy = f"raise the setting limits_{name} on every node, or add memory if `tenure status` asks for it"
         return f"{message}. To allow more, {remedy}"
