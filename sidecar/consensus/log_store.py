@@ -815,7 +815,8 @@ class SqliteLogStore:
         if isinstance(error, apsw.FullError) or failed_for_space:
             return disk_full_error(self._path)
         if isinstance(error, apsw.IOError | apsw.CantOpenError | apsw.PermissionsError | apsw.ReadOnlyError):
-            name = (apsw.mapping_result_codes | apsw.mapping_extended_result_codes)[error.extendedresult]
+            names = apsw.mapping_result_codes | apsw.mapping_extended_result_codes
+            name = names[getattr(error, "extendedresult", 0)]
             return StoreError(
                 f"{self._path}: cannot access the disk: {error} ({name}, "
                 f"{free_bytes} bytes free). What to do: check the disk, its quota and the directory's permissions, "

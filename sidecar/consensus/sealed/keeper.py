@@ -32,7 +32,7 @@ READ_AHEAD_BYTES = 256 << 10  # of the log
 WRITTEN_ROWS = 1_000
 WRITTEN_BYTES = 1 << 20
 WRITE_DELAY_S = 2.0  # for a smaller batch
-DAMAGE_SHOWN_S = 86_400
+DAMAGE_SHOWN_S = 86_400.0
 
 
 class Keeper:
