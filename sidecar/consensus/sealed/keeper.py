@@ -28,6 +28,7 @@ logger = logging.getLogger("tenure.consensus")
 
 READS_MAX = 4
 READ_AHEAD_BYTES = 256 << 10  # of the log
+READ_STEP_BYTES = 24 << 10  # for one read. Finding the keys of more would pause the event loop.
 # Each random key changes a page of the index. A larger sync would delay the log's.
 WRITTEN_ROWS = 1_000
 WRITTEN_BYTES = 1 << 20
@@ -189,6 +190,7 @@ class Keeper:
         start = max(self._read_ahead_index, raft.applied_index()) + 1 - first
         if start < len(store) and state.can_read_ahead():
             stop_bytes = store.bytes_from(raft.applied_index() + 1 - first) - READ_AHEAD_BYTES
+            stop_bytes = max(stop_bytes, store.bytes_from(start) - READ_STEP_BYTES)
             for position in range(start, len(store)):
                 if store.bytes_from(position) < stop_bytes:
                     break
