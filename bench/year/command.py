@@ -26,7 +26,7 @@ from sidecar.core.extensions.access import audit
 from sidecar.core.extensions.budgets import run_costs
 from sidecar.core.jobs import repeats
 from sidecar.core.kernel.commands import LIVE_RECORD_BYTES_MAX, LIVE_RECORDS_MAX
-from sidecar.core.kernel.levels import latest_defaults
+from sidecar.core.kernel.defaults import latest_defaults
 from sidecar.server.process import GARBAGE_AFTER
 
 SCALED_LIMITS = ("records_max", "record_bytes_max", "jobs_max", "job_bytes_max", "occurrences_max", "events_max")

@@ -31,7 +31,7 @@ from sidecar.config.values import (
     whole_number,
 )
 from sidecar.core.kernel.commands import LIVE_RECORD_BYTES_MAX, LIVE_RECORDS_MAX, UNLIMITED, Limits
-from sidecar.core.kernel.levels import latest_defaults
+from sidecar.core.kernel.defaults import latest_defaults
 from sidecar.host.data_dirs import SYSTEM_DATA_DIR, default_data_dirs
 
 PREFIX = "TENURE_"

@@ -14,7 +14,8 @@ from math import ceil
 from msgspec.structs import replace
 
 from sidecar.core.commands import Limits
-from sidecar.core.kernel.levels import Feature, as_of_level
+from sidecar.core.kernel.defaults import as_of_level
+from sidecar.core.kernel.levels import Feature
 from sidecar.duties.vitals import memory_bytes
 from sidecar.server.sizing import MB, memory_needed
 from sidecar.services.runtime import Runtime

@@ -10,7 +10,7 @@ import re
 from decimal import Decimal
 from typing import TYPE_CHECKING
 
-from sidecar.core.kernel import costs
+from sidecar.core.kernel import cost_texts
 from sidecar.core.kernel.costs import MICROS, Unit
 from sidecar.text.frozen import stored
 from sidecar.text.shell import Shell
@@ -30,7 +30,7 @@ def format_amount(unit: int, amount: int) -> str:
     if unit != Unit.TOKENS:
         step = _CENT if amount >= MICROS else 10 ** max(0, len(str(amount)) - _DIGITS)
         amount = (amount + step // 2) // step * step
-    return costs.format_amount(unit, amount)
+    return cost_texts.format_amount(unit, amount)
 
 
 def _round_amounts(sentence: str) -> str:

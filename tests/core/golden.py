@@ -51,13 +51,14 @@ from chaos.sim.checkers.twin import Twins
 from sidecar.core import commands as c
 from sidecar.core.coordination.record_rows import RecordState
 from sidecar.core.coordination.restored import Restored
+from sidecar.core.coordination.tenants import SEALED_KINDS
 from sidecar.core.extensions.budgets.budgets import Budget
 from sidecar.core.extensions.budgets.specification import BudgetSpec, Cap, WhenSpent, Window
 from sidecar.core.extensions.notifications.notifications import Notification
 from sidecar.core.jobs import specification as spec
 from sidecar.core.jobs.jobs import Job, JobRevision
 from sidecar.core.jobs.occurrence_rows import Occurrence
-from sidecar.core.kernel import costs, field_bounds, results
+from sidecar.core.kernel import cost_texts, costs, field_bounds, results
 from sidecar.core.kernel.events import Event
 from sidecar.core.kernel.levels import RELEASES
 from sidecar.core.machine import Machine
@@ -585,7 +586,10 @@ class Scenario:
             ],
             "deadline": lambda: [f"deadline {machine.next_deadline_ms()}"],
             "counts": lambda: [
-                " ".join(f"{name}={count}" for name, count in machine.counts().items() if count) or "nothing"
+                " ".join(
+                    f"{name}={count}" for name, count in machine.counts().items() if count and name not in SEALED_KINDS
+                )
+                or "nothing"
             ],
             "events": lambda: [
                 f"held from {machine.first_revision()} to {machine.revision}",
@@ -665,7 +669,8 @@ def about_budget(machine: Machine, row: Budget) -> str:
     for cap in row.spec.caps:
         amounts = (row.account(cap).spent, row.account(cap).in_doubt, machine.budgets.reserved(row.key))
         words = [
-            costs.format_amount(cap.unit, each) for each in (row.most(cap), *(cost.of(cap.unit) for cost in amounts))
+            cost_texts.format_amount(cap.unit, each)
+            for each in (row.most(cap), *(cost.of(cap.unit) for cost in amounts))
         ]
         said.append("of {}, {} spent ({} in doubt), {} reserved".format(*words))
     return f"{row.tenant}/{row.name}: {'; '.join(said)}"

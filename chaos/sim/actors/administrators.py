@@ -25,8 +25,9 @@ from sidecar.core import commands as c
 from sidecar.core.extensions.budgets.specification import BudgetSpec, Cap, Window
 from sidecar.core.jobs.specification import ApprovalPolicy, JobSpec, WebhookTargets
 from sidecar.core.kernel.costs import Unit
+from sidecar.core.kernel.defaults import as_of_level
 from sidecar.core.kernel.identity import Author, Role
-from sidecar.core.kernel.levels import LEVEL, as_of_level
+from sidecar.core.kernel.levels import LEVEL
 from sidecar.core.kernel.results import Done, LeaseGranted, SessionOpened
 
 _TARGETS = ("https://hooks.example/sim", f"https://events.pagerduty.com/v2/enqueue?routing_key={'0' * 32}")

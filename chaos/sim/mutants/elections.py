@@ -13,7 +13,7 @@ from tenure._session.leases.state import LeaseState
 from tenure._session.serving.handler_calls import CallerContext, Handler, HandlerCall
 
 from chaos.sim.mutants.registry import Patches, register_mutant
-from sidecar.core.coordination import election_health, elections
+from sidecar.core.coordination import election_causes, election_health, elections
 from sidecar.core.coordination.commands import TermEnd
 from sidecar.core.coordination.leases import Leases
 
@@ -132,7 +132,8 @@ def forget_an_election_with_its_candidates() -> Patches:
 @register_mutant("sick-leaders", breaks="sickness-unreported")
 def name_no_replica() -> Patches:
     """Explain an election's problem without naming the replica."""
-    yield election_health, "_describe_replica", lambda term, **_: "an agent"
+    for module in (election_causes, election_health):
+        yield module, "describe_replica", lambda term, **_: "an agent"
 
 
 # ---- and raises no false alarm ---------------------------------------------------------------------------------------

@@ -47,8 +47,9 @@ from sidecar.core.jobs.reasons import WaitCause, Waiting, Why
 from sidecar.core.jobs.runs.commands import ActionRequest
 from sidecar.core.jobs.runs.starts import RunStarts
 from sidecar.core.jobs.waits import Wait, Waiter
+from sidecar.core.kernel.allowances import NO_ALLOWANCE, Allowance
 from sidecar.core.kernel.context import Context
-from sidecar.core.kernel.costs import NO_ALLOWANCE, UNCAPPED, Allowance, Cost, Unit
+from sidecar.core.kernel.costs import UNCAPPED, Cost, Unit
 from sidecar.core.kernel.levels import Feature
 from sidecar.core.kernel.ordering import Key
 from sidecar.core.kernel.part import Part

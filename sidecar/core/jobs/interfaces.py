@@ -15,8 +15,8 @@ from sidecar.core.jobs.reasons import Waiting
 from sidecar.core.jobs.runs.commands import ActionRequest
 from sidecar.core.jobs.runs.rows import Run, RunEnd
 from sidecar.core.jobs.waits import Wait
+from sidecar.core.kernel.allowances import Allowance
 from sidecar.core.kernel.context import Context
-from sidecar.core.kernel.costs import Allowance
 from sidecar.core.kernel.ordering import Key
 from sidecar.core.kernel.part import Part
 from sidecar.core.kernel.results import Rejected

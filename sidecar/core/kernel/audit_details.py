@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from sidecar.core.kernel.commands import Command
-from sidecar.core.kernel.costs import format_change
+from sidecar.core.kernel.cost_texts import format_change
 from sidecar.core.kernel.results import ActionDecided, PauseOverridden, RunCorrected, StepsDropped, TokenRevoked
 
 

@@ -21,7 +21,7 @@ from enum import Enum, unique
 
 import grpc
 
-from sidecar.core.coordination.tenants import SEALED_KINDS
+from sidecar.core.coordination.tenants import KINDS, SEALED_KINDS
 from sidecar.core.kernel.commands import Limits
 from sidecar.core.kernel.results import Reason, Rejected
 from sidecar.proposer.outcomes import Failed, Failure, Outcome
@@ -236,7 +236,7 @@ def _explain_limit(message: str, facts: Mapping[str, str]) -> str:
     message = message.replace(f"the limit {name} of", "the limit of")
     if (kind := name.removesuffix("_max")) in SEALED_KINDS:
         what, remedy = KEY_LIMITS[kind]
-        return f"{message.partition(':')[0]}: {what} is full. {remedy.removesuffix('.')}"
+        return f"{KINDS[kind][2]}: {what} is full. {remedy.removesuffix('.')}"
     if name in Limits.__struct_fields__:
         remedy = f"raise the setting limits_{name} on every node, or add memory if `tenure status` asks for it"
         return f"{message}. To allow more, {remedy}"

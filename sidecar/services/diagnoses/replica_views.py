@@ -7,7 +7,7 @@ from collections.abc import Callable, Container, Iterable, Iterator
 from tenure.v1 import election_pb2
 
 from sidecar.core.commands import StallCause, TermEnd
-from sidecar.core.coordination.election_health import blamed_term
+from sidecar.core.coordination.election_causes import blamed_term
 from sidecar.core.coordination.sessions import Session
 from sidecar.core.coordination.stalls import Stall
 from sidecar.core.jobs.jobs import Job

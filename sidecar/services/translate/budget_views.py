@@ -20,7 +20,8 @@ from sidecar.core.extensions.budgets.specification import Cap
 from sidecar.core.jobs.jobs import Job
 from sidecar.core.jobs.runs.rows import Run
 from sidecar.core.jobs.specification import JobSpec
-from sidecar.core.kernel.costs import NOTHING, SUM_MAX, UNCAPPED, Cost, Unit, format_amount
+from sidecar.core.kernel.cost_texts import format_amount
+from sidecar.core.kernel.costs import NOTHING, SUM_MAX, UNCAPPED, Cost, Unit
 from sidecar.core.kernel.ordering import Key
 from sidecar.core.machine import Machine
 from sidecar.services.translate.budget_specs import budget_message, cap_message, cost_message

@@ -8,7 +8,8 @@ from chaos.sim.checkers.twin import Twins
 from sidecar.core import commands as c
 from sidecar.core.commands import SwitchMode, TermEnd
 from sidecar.core.coordination import elections
-from sidecar.core.coordination.election_health import REMEMBERED_MS, describe_cause
+from sidecar.core.coordination.election_causes import describe_cause
+from sidecar.core.coordination.election_health import REMEMBERED_MS
 from sidecar.core.coordination.restored import Restored
 from tests.core.coordination.campaign import BY, HOUR_MS, SPEC, WALL_MS, Campaign, X
 

@@ -7,7 +7,7 @@ import pytest
 from sidecar.core import commands as c
 from sidecar.core.jobs.specification import Schedule, ScheduleKind
 from sidecar.core.kernel import field_bounds
-from sidecar.core.kernel.levels import as_of_level, latest_defaults
+from sidecar.core.kernel.defaults import as_of_level, latest_defaults
 from sidecar.core.kernel.results import BeginOutcome, Reason, Rejected, TriggerRepeated
 from sidecar.core.legacy.level_10 import DROPPED
 from tests.core.coordination.test_record_space import Tickets

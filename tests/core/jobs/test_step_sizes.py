@@ -8,7 +8,8 @@ import pytest
 
 from sidecar.consensus.log_store import LOADED_BYTES_MAX
 from sidecar.core import commands as c
-from sidecar.core.kernel.levels import LEVEL, latest_defaults
+from sidecar.core.kernel.defaults import latest_defaults
+from sidecar.core.kernel.levels import LEVEL
 from sidecar.core.kernel.results import Rejected
 from sidecar.core.machine import Machine
 from tests.core.job_world import WHO

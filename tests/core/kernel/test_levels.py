@@ -9,14 +9,13 @@ import pytest
 
 from sidecar.core import commands as c
 from sidecar.core.kernel import field_bounds
+from sidecar.core.kernel.defaults import as_of_level, latest_defaults
 from sidecar.core.kernel.levels import (
     LEVEL,
     RELEASES,
     Becomes,
     FeatureLevel,
     Since,
-    as_of_level,
-    latest_defaults,
     omit_added_defaults,
     required_level,
 )

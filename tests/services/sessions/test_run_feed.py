@@ -14,7 +14,7 @@ from sidecar.core.commands import RequestKey
 from sidecar.core.jobs.occurrence_rows import Origin
 from sidecar.core.jobs.reasons import NO_ACKNOWLEDGEMENT
 from sidecar.core.jobs.runs.rows import Run
-from sidecar.core.kernel.costs import AllowanceChange
+from sidecar.core.kernel.allowances import AllowanceChange
 from sidecar.core.kernel.events import Event, Kind
 from sidecar.core.kernel.results import Done, Reason, Rejected
 from sidecar.services.jobs import RetryWhileBehind

@@ -42,7 +42,8 @@ from sidecar.core.extensions.budgets.specification import BudgetSpec, Cap, Windo
 from sidecar.core.jobs.interfaces import JobListener
 from sidecar.core.jobs.jobs import Job, Jobs
 from sidecar.core.kernel.context import Context, reject_at_capacity
-from sidecar.core.kernel.costs import NOTHING, SUM_MAX, Causes, Cost, Unit, format_amount
+from sidecar.core.kernel.cost_texts import format_amount
+from sidecar.core.kernel.costs import NOTHING, SUM_MAX, Causes, Cost, Unit
 from sidecar.core.kernel.levels import Feature, Since
 from sidecar.core.kernel.ordering import Key, Sorted, SortedKeys, unindex
 from sidecar.core.kernel.part import Handlers

@@ -13,7 +13,8 @@ from sidecar.core.extensions.budgets.windows import UTC, Offsets
 from sidecar.core.jobs.runs.commands import HolderCommand
 from sidecar.core.kernel import field_bounds as bounds
 from sidecar.core.kernel.commands import Command
-from sidecar.core.kernel.costs import NOTHING, Causes, Cost, costs_problem
+from sidecar.core.kernel.cost_texts import costs_problem
+from sidecar.core.kernel.costs import NOTHING, Causes, Cost
 from sidecar.core.kernel.field_bounds import Actor, Bound, Name, ReasonText, SessionId, Tenant
 from sidecar.core.kernel.levels import Feature, Since
 

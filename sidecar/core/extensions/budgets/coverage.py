@@ -40,8 +40,9 @@ from sidecar.core.jobs.interfaces import JobListener
 from sidecar.core.jobs.jobs import Job, Jobs
 from sidecar.core.jobs.runs.rows import Run
 from sidecar.core.jobs.runs.table import Runs
+from sidecar.core.kernel.allowances import Allowance, AllowanceChange
 from sidecar.core.kernel.context import Context
-from sidecar.core.kernel.costs import NOTHING, Allowance, AllowanceChange, Cost, Unit
+from sidecar.core.kernel.costs import NOTHING, Cost, Unit
 from sidecar.core.kernel.events import Kind
 from sidecar.core.kernel.levels import Feature
 from sidecar.core.kernel.ordering import Key

@@ -16,7 +16,8 @@ from sidecar.core.extensions.budgets import unconfirmed
 from sidecar.core.extensions.budgets.portions import Booked
 from sidecar.core.jobs.occurrence_rows import Occurrence
 from sidecar.core.jobs.specification import JobSpec
-from sidecar.core.kernel.costs import SUM_MAX, UNCAPPED, Cost, Unit, format_amount
+from sidecar.core.kernel.cost_texts import format_amount
+from sidecar.core.kernel.costs import SUM_MAX, UNCAPPED, Cost, Unit
 
 OPTIONS = {Unit.USD_MICROS: "max_cost_micros", Unit.TOKENS: "max_tokens"}
 

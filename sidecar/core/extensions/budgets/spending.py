@@ -40,8 +40,9 @@ from sidecar.core.jobs.occurrences import Occurrences
 from sidecar.core.jobs.reasons import EndCause
 from sidecar.core.jobs.runs.rows import Run, RunEnd
 from sidecar.core.jobs.runs.table import Runs
+from sidecar.core.kernel.allowances import NO_ALLOWANCE, Allowance
 from sidecar.core.kernel.context import Context
-from sidecar.core.kernel.costs import NO_ALLOWANCE, NOTHING, Allowance, Causes, Cost
+from sidecar.core.kernel.costs import NOTHING, Causes, Cost
 from sidecar.core.kernel.levels import Feature
 from sidecar.core.kernel.ordering import Key
 

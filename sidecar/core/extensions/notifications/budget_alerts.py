@@ -38,7 +38,8 @@ from sidecar.core.extensions.notifications.notifications import (
 from sidecar.core.extensions.notifications.webhooks import Notifications, is_job
 from sidecar.core.jobs.jobs import Jobs
 from sidecar.core.kernel.context import Context
-from sidecar.core.kernel.costs import Unit, format_amount
+from sidecar.core.kernel.cost_texts import format_amount
+from sidecar.core.kernel.costs import Unit
 from sidecar.core.kernel.levels import Feature
 from sidecar.core.kernel.ordering import Key
 from sidecar.core.kernel.part import Part

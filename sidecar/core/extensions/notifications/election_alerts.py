@@ -20,7 +20,8 @@ import msgspec
 from msgspec.structs import replace
 
 from sidecar.core.coordination.commands import ElectionSpec
-from sidecar.core.coordination.election_health import NO_LEADER_ALERT_MS, describe_cause
+from sidecar.core.coordination.election_causes import describe_cause
+from sidecar.core.coordination.election_health import NO_LEADER_ALERT_MS
 from sidecar.core.coordination.election_index import ElectionIndex, group_of
 from sidecar.core.coordination.elections import SUCCESSES, Election, ElectionListener, ElectionProblem
 from sidecar.core.coordination.switches import WORDS, Switches

@@ -10,7 +10,8 @@ import msgspec
 from sidecar.core.jobs.occurrence_rows import ResultType
 from sidecar.core.kernel import field_bounds as bounds
 from sidecar.core.kernel.commands import Command
-from sidecar.core.kernel.costs import NOTHING, Causes, Cost, costs_problem
+from sidecar.core.kernel.cost_texts import costs_problem
+from sidecar.core.kernel.costs import NOTHING, Causes, Cost
 from sidecar.core.kernel.field_bounds import (
     Actor,
     Bound,

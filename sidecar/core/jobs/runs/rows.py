@@ -9,7 +9,8 @@ import msgspec
 from sidecar.core.jobs.occurrence_rows import Origin
 from sidecar.core.jobs.reasons import EndCause
 from sidecar.core.jobs.runs.commands import Call
-from sidecar.core.kernel.costs import NO_ALLOWANCE, NOTHING, Allowance, AllowanceChange, Causes, Cost
+from sidecar.core.kernel.allowances import NO_ALLOWANCE, Allowance, AllowanceChange
+from sidecar.core.kernel.costs import NOTHING, Causes, Cost
 from sidecar.core.kernel.levels import Feature, Since
 
 
