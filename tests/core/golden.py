@@ -51,7 +51,6 @@ from chaos.sim.checkers.twin import Twins
 from sidecar.core import commands as c
 from sidecar.core.coordination.record_rows import RecordState
 from sidecar.core.coordination.restored import Restored
-from sidecar.core.coordination.tenants import SEALED_KINDS
 from sidecar.core.extensions.budgets.budgets import Budget
 from sidecar.core.extensions.budgets.specification import BudgetSpec, Cap, WhenSpent, Window
 from sidecar.core.extensions.notifications.notifications import Notification
@@ -586,10 +585,7 @@ class Scenario:
             ],
             "deadline": lambda: [f"deadline {machine.next_deadline_ms()}"],
             "counts": lambda: [
-                " ".join(
-                    f"{name}={count}" for name, count in machine.counts().items() if count and name not in SEALED_KINDS
-                )
-                or "nothing"
+                " ".join(f"{name}={count}" for name, count in machine.counts().items() if count) or "nothing"
             ],
             "events": lambda: [
                 f"held from {machine.first_revision()} to {machine.revision}",

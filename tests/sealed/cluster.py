@@ -4,6 +4,7 @@ import asyncio
 import functools
 import itertools
 import math
+import re
 import signal
 import sys
 from contextlib import asynccontextmanager, suppress
@@ -214,4 +215,4 @@ class Cluster:
         )
 
     def list_damage(self):
-        return [line for node in self.nodes for line in node.lines() if "corrupt" in line or "differs" in line]
+        return [entry for node in self.nodes for entry in node.lines() if re.search("corrupt|damaged|differs", entry)]
