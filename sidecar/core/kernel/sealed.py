@@ -129,8 +129,7 @@ class SealedRows:
             self.unwritten_bytes -= _size_of(change.row)
             if self.latest[change.key] is change.row:
                 del self.latest[change.key]
-            if change.key in self._fetched or change.key in self._reading:
-                self.remember(change.key, change.row)
+            self.remember(change.key, change.row)  # A response may be about to read it.
 
 
 def _size_of(row: Row | None) -> int:

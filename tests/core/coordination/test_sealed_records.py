@@ -128,6 +128,14 @@ def test_key_that_was_not_fetched_stops_the_apply():
         world.machine.apply(c.Stamp(world.now_ms, 0), c.Request(command=c.BeginRecord(**world.owner, key="charge")))
 
 
+def test_row_can_be_read_until_the_response_although_it_is_written_meanwhile():
+    world = Keys(11)
+    world.store("charge", 8)
+    assert world.begin_key("charge").outcome is BeginOutcome.COMPLETED
+    world.machine.sealed.note_written(1)
+    assert world.machine.record("t", "charge").state is RecordState.COMPLETED
+
+
 def test_unnormalized_key_stays_in_memory():
     world = Keys(11)
     for key in ("caf\u00e9", "cafe\u0301", "\u212b", "\ud55c", "\u1112\u1161\u11ab", "\U0001f600"):
