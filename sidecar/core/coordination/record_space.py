@@ -58,14 +58,17 @@ class RecordSpace:
     def check_rows(self, tenant: str, growth: int, *, is_new_key: bool) -> Rejected | None:
         return self._check(tenant, (("records", growth), ("live_records", growth)), is_new_key)
 
-    def check_bytes(self, record: Record, size_bytes: int, replaced_bytes: int, *, is_new_key: bool) -> Rejected | None:
+    def check_bytes(
+        self, record: Record, size_bytes: int, replaced_bytes: int, *, is_new_key: bool, is_sealed: bool
+    ) -> Rejected | None:
         growth = size_bytes - replaced_bytes
         if growth <= 0:
             return None
         on_disk = disk_size_of(record.key, size_bytes)
         if replaced_bytes:
             on_disk -= disk_size_of(record.key, replaced_bytes)
-        growths = (("record_bytes", growth), ("record_disk_bytes", on_disk), ("live_record_bytes", growth))
+        in_memory = 0 if is_sealed else growth
+        growths = (("record_bytes", growth), ("record_disk_bytes", on_disk), ("live_record_bytes", in_memory))
         return self._check(record.tenant, growths, is_new_key)
 
     def _check(self, tenant: str, growths: tuple[tuple[str, int], ...], is_new_key: bool) -> Rejected | None:

@@ -824,7 +824,8 @@ class Records(Part):
         replaced_bytes = size_of(before) if before is not None and before.is_counted else 0
         size_bytes = size_of(record) + extra
         removed = 0
-        while refusal := self._space.check_bytes(record, size_bytes, replaced_bytes, is_new_key=is_new_key):
+        facts = {"is_new_key": is_new_key, "is_sealed": can_seal(record)}
+        while refusal := self._space.check_bytes(record, size_bytes, replaced_bytes, **facts):
             if removed >= FORGOTTEN_PER_TICK_MAX and self._context.has(Feature.SEALED_ROWS):
                 break
             removed += 1

@@ -174,6 +174,13 @@ def test_full_store_rejects_new_keys_and_keeps_every_result(limit):
     assert world.store("later", 20_000) is None
 
 
+def test_result_that_goes_to_the_disk_needs_no_memory():
+    world = Keys(11)
+    world.do(c.SetLimits(limits=c.Limits(live_record_bytes_max=10_000)))
+    assert world.store("report", 50_000) is None
+    assert len(world.begin_key("report").result) == 50_000
+
+
 def test_quota_counts_sealed_keys():
     world = Keys(11)
     world.do(c.SetQuotas(tenant="t", most=(("records", 2),), **WHO))
