@@ -127,7 +127,7 @@ class SealedRecords:
     ) -> Read[Listing]:
         """Return a read of the first ``limit`` records after ``after``. ``live`` has the first such live records."""
         now_ms = self._context.now_ms
-        if state not in (None, *_FINAL):
+        if state not in (None, *_FINAL) or _OF_JOB.match(prefix):  # No such record is sealed.
             return Read(None, lambda _: Listing(live, ""))
         start = max(_encode(tenant, prefix), _encode(tenant, after) + b"\0")
         stop = _encode(tenant, prefix) + b"\xff"

@@ -136,6 +136,15 @@ def test_row_can_be_read_until_the_response_although_it_is_written_meanwhile():
     assert world.machine.record("t", "charge").state is RecordState.COMPLETED
 
 
+def test_listing_of_an_occurrence_needs_no_disk():
+    world = Keys(11)
+    world.store("charge")
+    world.machine.sealed.note_written(1)
+    world.trigger()
+    assert world.machine.plan_page("t", world.machine.idempotency_key(world.row), "", 10, None).query is None
+    assert world.machine.plan_page("t", "ch", "", 10, None).query is not None
+
+
 def test_unnormalized_key_stays_in_memory():
     world = Keys(11)
     for key in ("caf\u00e9", "cafe\u0301", "\u212b", "\ud55c", "\u1112\u1161\u11ab", "\U0001f600"):
