@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Callable
-from concurrent.futures import ThreadPoolExecutor
 from dataclasses import KW_ONLY, dataclass, field
+from functools import cached_property
 
 from sidecar.config.settings import Settings
 from sidecar.consensus.node import Node
@@ -15,10 +14,8 @@ from sidecar.host.open_files import OpenFiles
 from sidecar.observability.metrics import Metrics
 from sidecar.observability.overload import Overload
 from sidecar.proposer import AsyncProposer
-from sidecar.sealed_rows import Found, Query
+from sidecar.services.lookups import Lookups
 from sidecar.services.streams.watch_hub import WatchHub
-
-LOOKUP_THREADS = 4
 
 
 @dataclass
@@ -43,22 +40,7 @@ class NodeRuntime:
     # Called with the service, method, status code and duration in seconds of each finished call. The duration is None
     # for streams, where it is not meaningful.
     observe_request: Callable[[str, str, str, float | None], None] = lambda service, method, code, seconds: None
-    # Callers have their own threads, so that they cannot delay the reads for applies.
-    _lookups: ThreadPoolExecutor = field(default_factory=lambda: ThreadPoolExecutor(LOOKUP_THREADS, "lookups"))
 
-    def select(self, query: Query, timeout_s: float, done: Callable[[Found | None], None]) -> None:
-        """Run a query about the current state on another thread. ``done`` gets None if it fails or starts too late."""
-        loop = asyncio.get_running_loop()
-        keeper = self.node.keeper
-        loan = keeper.lend(query.moment)
-        began_s = self.clock.monotonic_s()
-
-        def select() -> Found | None:
-            return loan.database.select(query) if self.clock.monotonic_s() < began_s + timeout_s else None
-
-        def on_selected(future: asyncio.Future[Found | None]) -> None:
-            self.metrics.sealed_read_seconds.observe(self.clock.monotonic_s() - began_s)
-            keeper.take_back(loan, future.exception())
-            done(None if future.exception() else future.result())
-
-        loop.run_in_executor(self._lookups, select).add_done_callback(on_selected)
+    @cached_property
+    def lookups(self) -> Lookups:
+        return Lookups(self.node, self.clock, self.metrics.sealed_read_seconds.observe)

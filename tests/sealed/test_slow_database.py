@@ -1,5 +1,6 @@
 """The database is slow or hangs. The event loop never waits for it, and memory stays bounded."""
 
+import asyncio
 import functools
 import itertools
 import re
@@ -10,6 +11,7 @@ from contextlib import AsyncExitStack, suppress
 import grpc
 import pytest
 import tenure
+from tenure.v1 import dedup_pb2
 
 from sidecar.core.kernel.field_bounds import TTL_DEFAULT_MS
 from tests.sealed.cluster import (
@@ -142,6 +144,25 @@ async def test_leader_with_hung_read_hands_over(tmp_path):
         end_fault(leader, "hung-reads")
         await cluster.start()
         await cluster.check()
+
+
+async def test_hung_lookups_are_bounded_and_end_readiness(tmp_path):
+    few = f"{SHRUNK}from sidecar.services import lookups\nlookups.PENDING_MAX = 1\n"
+    async with Cluster(tmp_path, 1, few) as cluster:
+        (node,) = cluster.nodes
+        await cluster.start()
+        async with keys_at(node) as keys:
+            (key,) = await cluster.store(keys, 1)
+        await restart_with_empty_memory(cluster)
+        async with keys_at(node) as keys:
+            set_fault(node, "hung-reads")
+            first = asyncio.create_task(keys.get(key))
+            await eventually(lambda: HUNG in str(node.get("readyz")[1]), WAIT_S)
+            with pytest.raises(grpc.aio.AioRpcError, match="could not read its stored keys"):
+                await keys.stub.GetRecord(dedup_pb2.GetRecordRequest(tenant="default", key=key), timeout=WAIT_S)
+            end_fault(node, "hung-reads")
+            assert (await first).result == result_of(key)
+        await cluster.start()
 
 
 async def repeat_when_admitted(keys, key):

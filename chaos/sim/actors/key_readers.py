@@ -69,7 +69,7 @@ class KeyReader:
         if read.query is None:
             check(read.finish(Found([])))
         else:
-            process.runtime.select(read.query, _TIMEOUT_S, on_found)
+            process.runtime.lookups.select(read.query, _TIMEOUT_S, on_found)
 
     def _back_up(self, host: Host, process: ApiProcess) -> None:
         host.loop.create_task(self._stream_backup(host, process))

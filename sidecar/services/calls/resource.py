@@ -119,7 +119,7 @@ class Resource:
             if read.query is None:
                 respond(Found([]))
             else:
-                self._runtime.select(read.query, caller.timeout_ms / 1000, on_found)
+                self._runtime.lookups.select(read.query, caller.timeout_ms / 1000, on_found)
 
         self._reads.read(caller, start, answer, linearizable=linearizable)
 
