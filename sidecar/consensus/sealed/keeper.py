@@ -15,6 +15,7 @@ Rules
 from __future__ import annotations
 
 import logging
+import math
 from collections.abc import Callable
 from typing import Any
 
@@ -57,9 +58,9 @@ class Keeper:
         self._obsolete: list[Database] = []
         self._has_leftovers = True  # from before this start: files, and rows beyond the state's
         self._is_writing = False
-        self._write_due_s = 0.0
+        self._write_began_s = -math.inf
         self._reads = 0
-        self._damaged_s = -DAMAGE_SHOWN_S
+        self._damaged_s = -math.inf
         self._read_ahead_index = 0
         self._failure: BaseException | None = None
         self.is_blocked = False  # The next entry waits for a job, whose end wakes the node.
@@ -82,9 +83,13 @@ class Keeper:
         if self._failure is not None:
             raise self._failure
         state = self._application.sealed
-        if not self._is_writing and (state.unwritten_bytes or self._purge_due or self._has_leftovers):
+        if self._raft.damage:
+            return
+        if self._has_leftovers and not self._is_writing:
+            self._discard_leftovers(state.written)
+        elif (state.unwritten_bytes or self._purge_due) and not self._is_writing:
             self._write(state)
-        if state.written and not self._raft.damage:
+        if state.written:
             self._read(state)
             if self.stored.written and self._now() >= self.scrub.due_s:
                 self.scrub.advance(self)
@@ -152,7 +157,7 @@ class Keeper:
 
     def _is_started(self) -> bool:
         """Return False while the only voter replays its log, before anything is written."""
-        return self._write_due_s > 0
+        return self._write_began_s > -math.inf
 
     def _prepare(self, entry: Entry) -> bool:
         return entry.command[0] != TYPE_PAYLOAD or self._application.prepare(entry.command[1:])
@@ -162,7 +167,7 @@ class Keeper:
         since_s = self._waiting_since_s
         is_shedding = self._application.sealed.unwritten_bytes > UNWRITTEN_BYTES_MAX // UNWRITTEN_SHED_PART
         if since_s is None and is_shedding and self._is_writing:
-            since_s = self._write_due_s - WRITE_DELAY_S  # when that write began
+            since_s = self._write_began_s
         return 0.0 if since_s is None or self._raft.damage else self._now() - since_s
 
     def _read(self, state: SealedState) -> None:
@@ -207,47 +212,56 @@ class Keeper:
     # ---- writes ----------------------------------------------------------------------------------------------------
 
     def _write(self, state: SealedState) -> None:
-        """Start the writer's next job, if one is due."""
-        now_s = self._now()
-        is_due = now_s >= self._write_due_s
+        """Write a batch of rows and delete some that have ended, if either is due."""
         purged = self._find_purgeable()
-        if not (is_due or purged or self._has_leftovers or state.has_batch(WRITTEN_ROWS, WRITTEN_BYTES)):
+        is_due = self._now() >= self._write_began_s + WRITE_DELAY_S
+        if not (is_due or purged or state.has_batch(WRITTEN_ROWS, WRITTEN_BYTES)):
             return
-        self._write_due_s = now_s + WRITE_DELAY_S
-        if self._raft.damage or not (self._has_leftovers or self.has_space()):
+        self._write_began_s = self._now()
+        if not self.has_space():
             return
-        rows = [] if self._has_leftovers else state.list_unwritten(WRITTEN_ROWS, WRITTEN_BYTES)
-        discarded_after = state.written if self._has_leftovers else None
-        purge_due = self._purge_due
+        rows = state.list_unwritten(WRITTEN_ROWS, WRITTEN_BYTES)
         database = self.database
         self._is_writing = True
 
-        def write() -> tuple[Database | None, bool]:
-            if discarded_after is not None:
-                self.databases.delete_unused()
-                return database, database is not None and database.discard_after(discarded_after)
-            target = database
-            if target is None and rows:
-                target = self.databases.create()
+        def write() -> tuple[Database, bool]:
+            target = database or self.databases.create()
+            if database is None:
                 target.complete(0)
-            if target is not None and rows:
+            if rows:
                 target.append(rows)
-            return target, target is not None and purged is not None and target.purge(purged)
+            return target, purged is not None and target.purge(purged)
 
-        def on_written(result: tuple[Database | None, bool] | None) -> None:
+        def on_written(result: tuple[Database, bool] | None) -> None:
             self._is_writing = False
             if result is None:
                 return
             self.database, has_more = result
-            self._has_leftovers &= has_more
             if rows:
                 state.note_written(rows[-1].serial)
-            if purged is not None and not has_more and discarded_after is None and self._purge_due is purge_due:
+            if not has_more and self._purge_due is purged:
                 self._purge_due = None
             if has_more or state.has_batch(WRITTEN_ROWS, WRITTEN_BYTES):
                 self._wake()
 
         self._start(write, on_written)
+
+    def _discard_leftovers(self, written: int) -> None:
+        database = self.database
+        self._write_began_s = self._now()
+        self._is_writing = True
+
+        def discard() -> bool:
+            self.databases.delete_unused()
+            return database is not None and database.discard_after(written)
+
+        def on_discarded(has_more: bool | None) -> None:
+            self._is_writing = False
+            self._has_leftovers = has_more is not False
+            if has_more:
+                self._wake()
+
+        self._start(discard, on_discarded)
 
     def has_space(self) -> bool:
         """Return False if only the disk's reserve is left, which belongs to the log."""
