@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 
 NEARLY_FULL = 0.8
 LIMITS_SHOWN_MAX = 10
-_LIVE_ADVICE = "Settle keys in doubt, and give the nodes more memory. With enough memory, raise {}."
+_LIVE_ADVICE = "Settle keys in doubt, and add memory. If there is enough, set {} above what all stored keys need."
 # For each limit that can reject new keys: what is full, and the remedy.
 KEY_LIMITS = {
     "record_disk_bytes": (
