@@ -13,6 +13,7 @@ import asyncio
 import datetime
 import os
 import re
+import time
 from contextlib import ExitStack, aclosing, suppress
 from pathlib import Path
 from typing import BinaryIO
@@ -30,6 +31,7 @@ log = Log("tenure.backup")
 
 POLL_S = 10.0
 RETRY_S = 60.0
+RETRY_FACTOR = 10  # A backup that fails after minutes of reading must not run all the time.
 CONFIRM_MS = 10_000
 SYNC_BYTES = 8 << 20
 _TIME = "%Y%m%dT%H%M%SZ"
@@ -50,6 +52,7 @@ class ScheduledBackups:
     async def run(self) -> None:
         """Write a backup whenever one is due and the node is ready, until cancelled."""
         while True:
+            began_s = time.monotonic()
             try:
                 self._newest = await asyncio.to_thread(self._find_newest)
                 await asyncio.sleep(POLL_S)
@@ -62,7 +65,7 @@ class ScheduledBackups:
             except Exception as error:  # No failure of a backup may end the node.
                 self._problem = f"cannot write a scheduled backup in {self._directory}: {error}"
                 log.exception("cannot write a scheduled backup", folder=str(self._directory), error=str(error))
-                await asyncio.sleep(RETRY_S)
+                await asyncio.sleep(max(RETRY_S, RETRY_FACTOR * (time.monotonic() - began_s - POLL_S)))
 
     def _find_newest(self) -> dict[str, Path]:
         """Return the newest backup of each cluster that has had this id, newest first, whichever node wrote it."""
