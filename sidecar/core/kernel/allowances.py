@@ -1,4 +1,4 @@
-"""What a run may spend, and the changes of that."""
+"""The amount that a run may spend from its budgets, and its changes."""
 
 from __future__ import annotations
 

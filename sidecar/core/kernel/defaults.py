@@ -11,7 +11,7 @@ import msgspec
 from sidecar.core.kernel.levels import (
     Becomes,
     T,
-    _layout,
+    layout_of,
 )
 
 
@@ -22,7 +22,7 @@ def as_of_level(level: int, value: T, explicit: Container[str] = ()) -> T:
     the field holds the new default, the field gets the old default, unless ``explicit`` names the field.
     """
     kind = type(value)
-    layout = _layout(kind)
+    layout = layout_of(kind)
     names = kind.__struct_fields__
     added = layout.fields if layout else ()
     changed = {names[position]: default for position, since, default in added if since > level}
