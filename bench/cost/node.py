@@ -234,5 +234,5 @@ async def running_node(folder: Path, level: int = LEVEL, **settings: Any) -> Asy
         cleanup.callback(assembly.runtime.proposer.stop)
         node = Node(assembly, clock, level)
         cleanup.callback(node.database.close)
-        cleanup.enter_context(patch.object(assembly.runtime, "select", node.select))
+        cleanup.enter_context(patch.object(assembly.runtime.lookups, "select", node.select))
         yield node

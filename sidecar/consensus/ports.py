@@ -375,6 +375,14 @@ class Loan(msgspec.Struct, eq=False):
     moment: Moment
 
 
+class Lender(Protocol):
+    run: Background
+    stored: Moment
+
+    def lend(self, moment: Moment) -> Loan: ...
+    def take_back(self, loan: Loan, outcome: object | BaseException = None) -> None: ...
+
+
 class Databases(Protocol):
     def get(self, number: int) -> Database: ...
     def create(self) -> Database: ...

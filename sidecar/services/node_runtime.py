@@ -43,4 +43,5 @@ class NodeRuntime:
 
     @cached_property
     def lookups(self) -> Lookups:
-        return Lookups(self.node, self.clock, self.metrics.sealed_read_seconds.observe)
+        hang_s = self.settings.election_max_ms / 1000  # as for a sync
+        return Lookups(self.node.keeper, self.clock, hang_s, self.metrics.sealed_read_seconds.observe)

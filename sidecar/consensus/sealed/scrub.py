@@ -9,9 +9,8 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from itertools import chain, islice
-from typing import Protocol
 
-from sidecar.consensus.ports import Background, Clock, Database, Loan
+from sidecar.consensus.ports import Clock, Database, Lender, Loan
 from sidecar.sealed_rows import Moment, Row, Totals, add_to, count_into, count_rows
 
 STEPS_PER_TURN = 5
@@ -48,14 +47,6 @@ def _compare(database: Database, part: str, totals: Totals, moment: Moment) -> N
     if totals != moment.totals:
         counts = f"{count_rows(totals)} rows, where the ledger has {count_rows(moment.totals)}"
         raise database.describe_damage(f"{part} differs from the replicated ledger: it has {counts}")
-
-
-class Lender(Protocol):
-    run: Background
-    stored: Moment
-
-    def lend(self, moment: Moment) -> Loan: ...
-    def take_back(self, loan: Loan, outcome: object | BaseException = None) -> None: ...
 
 
 class Scrub:

@@ -139,8 +139,8 @@ def test_row_can_be_read_until_the_response_although_it_is_written_meanwhile():
 def test_listing_of_an_occurrence_needs_no_disk():
     world = Keys(11)
     world.store("charge")
-    world.machine.sealed.note_written(1)
     world.trigger()
+    world.machine.sealed.note_written(1)
     assert world.machine.plan_page("t", world.machine.idempotency_key(world.row), "", 10, None).query is None
     assert world.machine.plan_page("t", "ch", "", 10, None).query is not None
 
