@@ -1,8 +1,8 @@
 """Checks a database against the ledger. That finds the damage which no checksum shows: a write that the disk has lost.
 
 A *pass* first counts the rows through the key index, as lookups find them, and then reads every row. Both must add up
-to the totals of the stored snapshot. The first starts with the node. A pass works for a twentieth of its duration, and
-the pause before the next is nineteen times that duration, or at most a day.
+to the totals of the stored snapshot. The first starts with the node. A pass works for a fiftieth of its duration, and
+the pause before the next is 49 times that duration, or at most a day.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from sidecar.consensus.ports import Clock, Database, Lender, Loan
 from sidecar.sealed_rows import Moment, Row, Totals, add_to, count_into, count_rows
 
 STEPS_PER_TURN = 5
-REST_FACTOR = 19
+REST_FACTOR = 49
 REST_MAX_S = PASS_GAP_MIN_S = 60.0
 PASS_GAP_MAX_S = 86_400.0
 
