@@ -21,6 +21,7 @@ import msgspec
 # A node applies nothing while its unwritten rows take more memory than this. From a part of it, it rejects new keys.
 UNWRITTEN_BYTES_MAX = 64 << 20
 UNWRITTEN_SHED_PART = 4
+FOREVER_MS = 1 << 53  # the end of a row that only a removal ends
 
 Totals = dict[int, tuple[int, int]]  # for each ``until_ms``: the number of rows, and the sum of their checksums
 
@@ -51,6 +52,7 @@ class Query(msgspec.Struct, frozen=True):
     stop: bytes = b""
     limit: int = 0
     only_flagged: bool = False
+    is_descending: bool = False  # the last rows instead
 
 
 class Found(NamedTuple):

@@ -20,7 +20,7 @@ from sidecar.core.jobs.erasure import Erasure
 from sidecar.core.jobs.jobs import Growth, Job, Jobs
 from sidecar.core.jobs.limits.shared_limits import SharedLimits
 from sidecar.core.jobs.occurrences import Occurrences
-from sidecar.core.jobs.retries import Retries
+from sidecar.core.jobs.retries import Retries, key_of
 from sidecar.core.kernel.context import Context
 from sidecar.core.kernel.identity import Author
 from sidecar.core.kernel.results import Reason, Rejected, reject
@@ -61,7 +61,7 @@ def _check(context: Context, command: c.Command, by: Author, earlier: Growth) ->
         case c.BackfillJob():
             return occurrences.check_backfill(command)
         case c.RetryOccurrence():
-            return context.part(Retries).check(command, by.role)
+            return context.part(Retries).check(command, by.role, occurrences.find(key_of(command)))
         case c.SetSwitch() if command.reason_for:  # It only replaces the reason of that switch.
             return switches.find_changeable(command.tenant, command.reason_for, by)
         case c.SetSwitch():

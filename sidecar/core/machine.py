@@ -8,12 +8,48 @@ coordinator/coordinator.py has the rules and the steps of an apply. Jobs add two
 
 from __future__ import annotations
 
+from collections.abc import Callable, Iterable
+from functools import partial
+from typing import Any
+
+from sidecar.core import recalls
 from sidecar.core.coordinator.coordinator import Coordinator
+from sidecar.core.coordinator.wiring import CoordinatorWiring
+from sidecar.core.jobs.sealing import Sealing
+from sidecar.core.kernel.commands import Command
 from sidecar.core.kernel.context import Context
+from sidecar.core.kernel.results import Result
 from sidecar.core.reads import Reads
 from sidecar.core.wiring import PARTS, Wiring
+from sidecar.sealed_rows import Row
 
 
 class Machine(Coordinator, Reads):
     def wire(self, context: Context) -> Wiring:
         return Wiring(context, PARTS)
+
+    def _use(self, context: Context, wiring: CoordinatorWiring) -> None:
+        super()._use(context, wiring)
+        self._sealing = context.part(Sealing)
+        for kind in recalls.RECALLING:
+            self._handlers[kind] = partial(self._recall_for, self._handlers[kind])
+
+    def _recall_for(self, handler: Callable[[Any], Result], command: Command) -> Result:
+        if self._sealing.last_bundle:
+            for group in recalls.list_groups(self._context, command, self._ledger.get):
+                self._sealing.recall(group)
+        return handler(command)
+
+    def want_rows(self, commands: Iterable[Any]) -> bool:
+        commands = list(commands)
+        missing = []
+
+        def get(key: bytes) -> Row | None:
+            if self.sealed.is_known(key):
+                return self.sealed.get(key, self._context.now_ms)
+            missing.append(key)
+            return None
+
+        for command in commands:
+            recalls.read_groups(self._context, command, get)
+        return super().want_rows(commands) & self.sealed.want(missing, self._context.now_ms)

@@ -146,7 +146,7 @@ class JobMetrics(Collector):
         if event.cause not in FAILURES:
             return ""
         if event.cause == "unknown":
-            row = self._machine().occurrence(event.tenant, event.subject, event.due_ms, event.sequence)
+            row = self._machine().occurrence_at_hand(event.tenant, event.subject, event.due_ms, event.sequence)
             if row is not None and (row.held or row.state is not OccurrenceState.UNKNOWN):
                 return ""  # A hold has its own alert.
         return event.cause

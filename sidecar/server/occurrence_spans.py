@@ -68,7 +68,7 @@ class OccurrenceSpans:
         machine = self._runtime.proposer.machine
         for event in events:
             if event.kind is Kind.OCCURRENCE_ENDED:
-                row = machine.occurrence(event.tenant, event.subject, event.due_ms, event.sequence)
+                row = machine.occurrence_at_hand(event.tenant, event.subject, event.due_ms, event.sequence)
                 if row is not None:
                     self._export(row, machine.idempotency_key(row))
 

@@ -6,6 +6,7 @@ For each of the three parts, the caller needs the same rights as for the call th
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 
 from google.protobuf.message import Message
 from msgspec.structs import replace
@@ -19,7 +20,6 @@ from sidecar.services.calls import fields as check
 from sidecar.services.calls.access.audit_log import with_audit_log
 from sidecar.services.calls.caller import Answer, Caller, allows_empty_tenant
 from sidecar.services.calls.errors import Problem, problem
-from sidecar.services.calls.resource import respond_to_outcome
 from sidecar.services.calls.waiting import Running
 from sidecar.services.jobs import Jobs, RetryWhileBehind, growth_in
 from sidecar.services.limits import limit_command
@@ -63,7 +63,7 @@ class Files:
                 getattr(response, part).CopyFrom(build_jobs_response(result))
             return response
 
-        done = with_audit_log(by, command, respond_to_outcome(answer, build_response))
+        done = with_audit_log(by, command, partial(self._jobs.answer_with, caller, answer, build_response))
         # If the call names no tenant, its request id is stored under the command's tenant.
         key = replace(caller, tenant=caller.tenant or command.tenant).key(request.request_id)
         return RetryWhileBehind(proposer, command, key, caller.timeout_ms, done, by)

@@ -64,6 +64,7 @@ class Approvals(MachineResource):
             return pb.ListApprovalsResponse(approvals=[shown], total=1, read=info)
 
         def produce_page(info: lease_pb2.ReadInfo) -> pb.ListApprovalsResponse:
+            page.restart(lambda: self._machine.read_bytes)
             rows = self._machine.approvals(caller.tenants, job, *_parse_position(page.after), prefix=prefix)
             shown = page.fill(rows, _position, lambda row: approval_views.approval(self._machine, row, listed=True))
             total = self._machine.count_approvals(caller.tenants, job, prefix)

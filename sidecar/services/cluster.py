@@ -27,7 +27,6 @@ from sidecar.services.calls.handlers import Writer
 from sidecar.services.calls.pages import SCAN_STEP, in_batches, walk
 from sidecar.services.calls.resource import is_linearizable
 from sidecar.services.diagnoses.clock_warnings import describe_repair
-from sidecar.services.diagnoses.history_warnings import warn_of_shortened_history
 from sidecar.services.diagnoses.token_warnings import warn_of_tokens
 from sidecar.services.machine_resource import MachineResource
 from sidecar.services.runtime import Runtime
@@ -134,7 +133,6 @@ class Cluster(MachineResource):
                 caller_is_local=caller.peer.address.startswith("unix:"),
             ),
         )
-        answer.warnings.extend(warn_of_shortened_history(machine, caller.peer.access.tenant, answer.cluster_ms))
         answer.warnings.extend(webhooks.warn_of_drops(machine, caller.peer.access.tenant, answer.wall_ms))
         answer.warnings.extend(warn_of_tokens(machine.tokens(), caller.peer, answer.wall_ms))
         levels.fill_upgrade_status(runtime, answer)

@@ -54,14 +54,14 @@ class EndedRuns:
         if not isinstance(command, CompleteRun):
             # A failure or an acknowledged interrupt matches any end except a success.
             return event if event.cause != EndCause.SUCCEEDED else None
-        row = self._machine.occurrence(event.tenant, event.subject, event.due_ms, event.sequence)
+        row = self._machine.occurrence_at_hand(event.tenant, event.subject, event.due_ms, event.sequence)
         # An occurrence that has left the history has no result to compare.
         has_same_result = row is None or row.result == command.result
         return event if event.cause == EndCause.SUCCEEDED and has_same_result else None
 
     def next_attempt(self, event: Event) -> tuple[bool, int]:
         """Return whether another attempt follows the ended run, and the delay until then in milliseconds."""
-        row = self._machine.occurrence(event.tenant, event.subject, event.due_ms, event.sequence)
+        row = self._machine.occurrence_at_hand(event.tenant, event.subject, event.due_ms, event.sequence)
         if row is None:
             return False, 0
         if row.state is OccurrenceState.RETRYING and row.attempt == event.attempt:

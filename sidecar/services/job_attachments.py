@@ -35,7 +35,7 @@ class JobAttachments:
         return Access(f"token {token.name}", token.role, token.tenant, is_link_name(token.name))
 
     def find_payload(self, occurrence: ProgressKey) -> bytes | None:
-        row = self._machine.occurrence(*occurrence)
+        row = self._machine.occurrence_at_hand(*occurrence)
         return None if row is None else row.payload
 
     def open_feed(self, session: str, push: Push, has_capacity: Callable[[], bool]) -> RunFeed:

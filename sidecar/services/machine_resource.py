@@ -50,11 +50,11 @@ class MachineResource(Resource):
         If the command would be rejected, respond with that rejection. Otherwise respond with the result of ``produce``.
         """
 
-        def proceed(_: Caller) -> None:
+        def check() -> Message:
             self._raise_if_rejected(command, caller, earlier)
-            answer(produce())
+            return produce()
 
-        self._read_then(caller, answer, proceed)
+        self._read_then(caller, answer, lambda left: self._reads.with_sealed(left, check, answer))
 
     def _raise_if_rejected(self, command: commands.Command, caller: Caller, earlier: Growth | None = None) -> None:
         by = caller.author("")

@@ -122,7 +122,7 @@ def list_progress(machine: Machine, row: Occurrence, now_ms: int) -> list[job_pb
 def preview_drop(machine: Machine, row: Occurrence, key: str, now_ms: int) -> job_pb2.Progress:
     """Return the steps that a retry from a step would drop, and the effects that followed that step."""
     first = machine.steps_of(row)[key]
-    steps = machine.steps_since(first)
+    steps = machine.steps_since(row, first)
     effects = [each for each in machine.effects_of(row) if first.precedes(each) and not each.holds_whole_path]
     entries = list_entries(machine, [*steps, *effects], now_ms)
     return job_pb2.Progress(steps=len(steps), effects=len(effects), entries=entries)

@@ -128,6 +128,7 @@ class Runtime(NodeRuntime):
     async def backup(self) -> AsyncGenerator[tuple[bytes, float], None]:
         """Yield a backup of all that this node knows to be committed, as in ``encode_backup``. Raise StoreError."""
         await self._apply_committed()
+        await self._write_removals()
         capture = self.node.capture_state()
         if isinstance(capture, str):  # the reason why the state cannot be captured
             raise StoreError(capture)
@@ -157,6 +158,16 @@ class Runtime(NodeRuntime):
         while (applied := self.node.status().applied_index) < min(target, self.node.reachable_index()):
             if self.clock.monotonic_s() >= deadline_s:
                 raise StoreError(f"this node is still applying its log (entry {applied} of {target}). Try again later")
+            await asyncio.sleep(APPLY_POLL_S)
+
+    async def _write_removals(self) -> None:
+        """Wait until the database has the removals so far. Until then, a backup would have the rows that they erase."""
+        rows = self.proposer.machine.sealed
+        last = max((change.row.serial for change in rows.unwritten if change.row.removes), default=0)
+        deadline_s = self.clock.monotonic_s() + APPLY_WAIT_S
+        while self.proposer.machine.sealed.written < last:
+            if self.clock.monotonic_s() >= deadline_s:
+                raise StoreError("this node cannot write its stored keys. Check its disk, or use another node")
             await asyncio.sleep(APPLY_POLL_S)
 
     async def digest(self) -> str:

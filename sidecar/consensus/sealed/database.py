@@ -6,6 +6,7 @@ Rules
     checkpointed at once.
   * A page that was zeroed or misplaced can pass that check. Each row therefore has its own checksum, which the key
     index holds too.
+  * A large row is compressed if that pays. Versions of zlib differ, so checksums and sizes are those of the plain row.
   * A statement handles many rows, and returns one. A thread must wait for the GIL after each row that SQLite returns.
   * Nothing but SQLite opens a file while it is in use, because closing it would release SQLite's locks.
 
@@ -17,6 +18,7 @@ Files in ``sealed``
 from __future__ import annotations
 
 import threading
+import zlib
 from bisect import bisect_left
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
@@ -47,11 +49,12 @@ FOUND_BYTES = 4 << 20
 DELETED_ROWS = 2_000
 TALLIED_ROWS = 20_000
 _INSERTED_ROWS = 250
+COMPRESSED_BYTES_MIN = 512
 
 _TABLES = f"""
 CREATE TABLE rows (
     serial INTEGER PRIMARY KEY, until_ms INTEGER NOT NULL, is_flagged INTEGER NOT NULL, removes INTEGER,
-    checksum INTEGER NOT NULL, key BLOB NOT NULL, packed BLOB NOT NULL) STRICT;
+    checksum INTEGER NOT NULL, size INTEGER NOT NULL, key BLOB NOT NULL, packed BLOB NOT NULL) STRICT;
 CREATE TABLE progress (written INTEGER NOT NULL, purged INTEGER NOT NULL, purged_ms INTEGER NOT NULL) STRICT;
 INSERT INTO progress VALUES (0, 0, 0);
 CREATE INDEX by_end ON rows (until_ms);
@@ -63,9 +66,10 @@ _KEY_INDEX = "CREATE INDEX by_key ON rows (key, until_ms, checksum);"
 _VISIBLE = """serial <= :written AND until_ms > :now_ms AND NOT EXISTS (
     SELECT 1 FROM rows AS removal INDEXED BY removals
     WHERE removal.removes = rows.serial AND removal.serial <= :written)"""
-_REMOVED = "SELECT removes FROM rows INDEXED BY removals WHERE removes IS NOT NULL AND serial <= :written"
+_REMOVALS = "FROM rows INDEXED BY removals WHERE removes IS NOT NULL AND serial <= :written ORDER BY removes"
 
-_unpack = msgspec.msgpack.Decoder(list[Row]).decode
+_unpack = msgspec.msgpack.Decoder(list[Row | bytes]).decode
+_unpack_row = msgspec.msgpack.Decoder(Row).decode
 
 apsw.sqlite_extra.load(apsw.Connection(":memory:"), "cksumvfs")  # It becomes the VFS of all later connections.
 
@@ -108,7 +112,6 @@ class SqliteDatabase:
         self._idle: list[apsw.Connection] = []
         self._busy: list[apsw.Connection] = []
         self._is_closed = False
-        self._purged = 0  # The rows that removals up to this serial name are gone.
 
     # ---- connections -----------------------------------------------------------------------------------------------
 
@@ -128,7 +131,7 @@ class SqliteDatabase:
                 self._release(connection)
         except apsw.Error as error:
             raise self._translate(error) from error
-        except (msgspec.MsgspecError, TypeError, ValueError) as error:  # A misplaced page can hold any values.
+        except (msgspec.MsgspecError, zlib.error, TypeError, ValueError) as error:  # A misplaced page can hold these.
             raise self.describe_damage(f"a row cannot be read: {error}") from error
         except OSError as error:
             raise access_error(self.path, error) from error
@@ -246,25 +249,22 @@ class SqliteDatabase:
                 values: list[Any] = []
                 for row in part:
                     values += (row.serial, row.until_ms, row.is_flagged, row.removes or None)
-                    values += (checksum_of(row), row.key, pack(row))
-                places = ",".join(["(?,?,?,?,?,?,?)"] * len(part))
+                    packed = pack(row)
+                    values += (checksum_of(row), len(packed), row.key, _compress(packed))
+                places = ",".join(["(?,?,?,?,?,?,?,?)"] * len(part))
                 connection.execute(f"INSERT OR FAIL INTO rows VALUES {places}", values)  # needs no journal of its own
             connection.execute("UPDATE progress SET written = ?", (rows[-1].serial,))
 
     def discard_after(self, serial: int) -> bool:
         with self._transaction() as connection:
             connection.execute("UPDATE progress SET written = ?", (serial,))
-            return _delete(connection, "SELECT serial FROM rows WHERE serial > :written", Moment(serial))
+            return _delete(connection, "serial > :written", Moment(serial))
 
     def purge(self, moment: Moment) -> bool:
         with self._transaction() as connection:
             update = "UPDATE progress SET purged = max(purged, :written), purged_ms = max(purged_ms, :now_ms)"
             connection.execute(update, _bind(moment))
-            removed = f"SELECT serial FROM rows WHERE serial IN ({_REMOVED} AND serial > {self._purged})"
-            if _delete(connection, removed, moment):
-                return True
-            self._purged = max(self._purged, moment.written)
-            return _delete(connection, "SELECT serial FROM rows WHERE until_ms <= :now_ms", moment)
+            return _delete_removed(connection, moment) or _delete(connection, "until_ms <= :now_ms", moment)
 
     # ---- reads -----------------------------------------------------------------------------------------------------
 
@@ -277,7 +277,7 @@ class SqliteDatabase:
             values |= {"start": query.start, "stop": query.stop}
             index = "flagged WHERE is_flagged AND" if query.only_flagged else "by_key WHERE"
             source = f"{index} key >= :start AND key < :stop"
-        source = f"INDEXED BY {source} AND {_VISIBLE} ORDER BY key"
+        source = f"INDEXED BY {source} AND {_VISIBLE} ORDER BY key {'DESC' if query.is_descending else ''}"
         rows, is_complete = self._read(source, values, query.limit or len(query.keys) + 1, FOUND_BYTES)
         return Found(sorted(rows, key=lambda row: row.key), is_complete)
 
@@ -291,7 +291,7 @@ class SqliteDatabase:
 
     def _read(self, source: str, values: dict[str, Any], limit: int, bytes_max: int) -> tuple[list[Row], bool]:
         """Return the first rows, up to the one that reaches ``bytes_max``, and whether there are no others."""
-        measure = f"SELECT json_group_array(size) FROM (SELECT length(packed) AS size FROM rows {source} LIMIT :limit)"
+        measure = f"SELECT json_group_array(size) FROM (SELECT size FROM rows {source} LIMIT :limit)"
         fetch = f"""SELECT count(*), sum(checksum), CAST(group_concat(packed, '') AS BLOB)
             FROM (SELECT checksum, packed FROM rows {source} LIMIT :limit)"""
         with self._connection() as connection:
@@ -300,7 +300,8 @@ class SqliteDatabase:
                 return [], True
             fitting = min(limit, bisect_left(list(accumulate(sizes)), bytes_max) + 1)
             count, checksums, packed = connection.execute(fetch, values | {"limit": fitting}).get
-            rows = _unpack(b"\xdd" + count.to_bytes(4) + (packed or b""))  # the header of a MessagePack array
+            stored = _unpack(b"\xdd" + count.to_bytes(4) + (packed or b""))  # the header of a MessagePack array
+            rows = [each if isinstance(each, Row) else _unpack_row(zlib.decompress(each)) for each in stored]
         if sum(map(checksum_of, rows)) != (checksums or 0):
             raise self.describe_damage("a row's checksum is wrong")
         return rows, count < fitting
@@ -323,10 +324,31 @@ def _bind(moment: Moment) -> dict[str, Any]:
     return {"written": moment.written, "now_ms": moment.now_ms}
 
 
-def _delete(connection: apsw.Connection, serials: str, moment: Moment) -> bool:
-    """Delete the first of the rows that a query selects, and return True if there were any."""
-    measure = f"SELECT json_group_array(length(packed)) FROM rows WHERE serial IN ({serials} LIMIT {DELETED_ROWS})"
-    sizes = msgspec.json.decode(connection.execute(measure, _bind(moment)).get, type=list[int])
-    limit = min(len(sizes), max(1, FOUND_BYTES * len(sizes) // max(1, sum(sizes))))  # Each byte is overwritten.
+def _compress(packed: bytes) -> bytes:
+    return min(packed, pack(zlib.compress(packed, 1)), key=len) if len(packed) >= COMPRESSED_BYTES_MIN else packed
+
+
+def _count_deletable(connection: apsw.Connection, serials: str, moment: Moment) -> int:
+    """Return how many of the rows that a query selects one transaction may delete. Each byte is overwritten."""
+    measure = f"""SELECT count(*), total((SELECT size FROM rows WHERE serial = chosen))
+        FROM ({serials} LIMIT {DELETED_ROWS})"""
+    count, size_bytes = connection.execute(measure, _bind(moment)).get
+    return int(min(count, max(1, FOUND_BYTES * count // max(1, size_bytes))))
+
+
+def _delete(connection: apsw.Connection, condition: str, moment: Moment) -> bool:
+    """Delete the first of the rows that meet a condition, and return True if there were any."""
+    serials = f"SELECT serial AS chosen FROM rows WHERE {condition}"
+    limit = _count_deletable(connection, serials, moment)
     connection.execute(f"DELETE FROM rows WHERE serial IN ({serials} LIMIT {limit})", _bind(moment))
-    return bool(sizes)
+    return limit > 0
+
+
+def _delete_removed(connection: apsw.Connection, moment: Moment) -> bool:
+    """Like ``_delete``, for removed rows together with their removals."""
+    limit = _count_deletable(connection, f"SELECT removes AS chosen {_REMOVALS}", moment)
+    for column in ("removes", "serial"):
+        connection.execute(
+            f"DELETE FROM rows WHERE serial IN (SELECT {column} {_REMOVALS} LIMIT {limit})", _bind(moment)
+        )
+    return limit > 0

@@ -10,6 +10,7 @@ import msgspec
 from sidecar.core.coordination.commands import NO_PLACEMENT, OwnerLoss, Placement
 from sidecar.core.kernel.field_bounds import ERROR_BYTES_MAX, RETENTION_LONG_MS
 from sidecar.core.kernel.levels import Feature, Since
+from sidecar.sealed_rows import FOREVER_MS
 
 # Each record counts this many bytes against ``record_bytes_max``, in addition to its key, fingerprint, result and
 # error.
@@ -123,6 +124,22 @@ class Record(msgspec.Struct, frozen=True, kw_only=True, array_like=True, gc=Fals
     grant_shared: Annotated[bool, Since(Feature.SHARED_GRANTS)] = False
     # If this attempt follows tries that may have happened: the key of the first one's record, which can be this record.
     first_key: Annotated[str, Since(Feature.FIRST_TRIES)] = ""
+    # True for a sealed record that its sealed occurrence keeps past its retention.
+    kept: Annotated[bool, Since(Feature.SEALED_ROWS)] = False
+
+    @property
+    def group(self) -> ProgressKey | None:
+        """The occurrence with which an effect or a trigger's key is sealed."""
+        return self.effect.occurrence if self.effect else self.triggered
+
+    @property
+    def visible_until_ms(self) -> int:
+        """The time at which a sealed record expires."""
+        return FOREVER_MS if self.kept else self.expires_ms
+
+    @property
+    def is_keyed_effect(self) -> bool:
+        return self.effect is not None and bool(self.effect.placement.key_definition)
 
     @property
     def is_counted(self) -> bool:
@@ -198,9 +215,12 @@ def size_of(record: Record) -> int:
     return RECORD_OVERHEAD_BYTES + texts + len(record.fingerprint) + len(record.result) + reserve
 
 
-def disk_size_of(key: str, size_bytes: int) -> int:
-    """Estimate a record's bytes on disk from its ``size_of``. Its key is stored three times, and pages have gaps."""
-    return size_bytes + 2 * len(key.encode()) + min(size_bytes * size_bytes // 2_048, 4_096)
+def disk_size_of(key_bytes: int, size_bytes: int) -> int:
+    """Estimate the bytes on disk of a row, such as a record of some ``size_of``.
+
+    Its key is stored three times, and pages have gaps.
+    """
+    return size_bytes + 2 * key_bytes + min(size_bytes * size_bytes // 2_048, 4_096)
 
 
 def placement_size(placement: Placement) -> int:

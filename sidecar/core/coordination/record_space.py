@@ -26,7 +26,7 @@ NEW_KEY_MAX = {
     "live_records": 1,
     "record_bytes": _NEW_KEY_BYTES_MAX,
     "live_record_bytes": _NEW_KEY_BYTES_MAX,
-    "record_disk_bytes": disk_size_of("k" * KEY_BYTES_MAX, _NEW_KEY_BYTES_MAX),
+    "record_disk_bytes": disk_size_of(KEY_BYTES_MAX, _NEW_KEY_BYTES_MAX),
 }
 _KEYS_REJECTED = ". New keys leave an eighth of that limit to the effects of accepted work"
 _REMEDY = ". Raise the limit on every node, or give keys a shorter retention"
@@ -45,7 +45,7 @@ class RecordSpace:
     def count(self, record: Record, sign: int) -> None:
         """Count a live record that is stored, with the sign 1, or removed, with -1. The ledger counts the others."""
         size_bytes = size_of(record)
-        disk_bytes = sign * disk_size_of(record.key, size_bytes)
+        disk_bytes = sign * disk_size_of(len(record.key.encode()), size_bytes)
         size_bytes *= sign
         tenant = record.tenant
         usage = self._usage
@@ -64,9 +64,9 @@ class RecordSpace:
         growth = size_bytes - replaced_bytes
         if growth <= 0:
             return None
-        on_disk = disk_size_of(record.key, size_bytes)
+        on_disk = disk_size_of(len(record.key.encode()), size_bytes)
         if replaced_bytes:
-            on_disk -= disk_size_of(record.key, replaced_bytes)
+            on_disk -= disk_size_of(len(record.key.encode()), replaced_bytes)
         in_memory = 0 if is_sealed else growth
         growths = (("record_bytes", growth), ("record_disk_bytes", on_disk), ("live_record_bytes", in_memory))
         return self._check(record.tenant, growths, is_new_key)

@@ -51,6 +51,7 @@ from __future__ import annotations
 
 import heapq
 from abc import ABC, abstractmethod
+from collections.abc import Iterable
 from itertools import islice
 from typing import Any, Protocol
 
@@ -526,7 +527,7 @@ class Records(Part):
     def refill(self, command: BeginRecord, begun: RecordBegun) -> Result:
         """Rebuild the result of a retried ``begin`` from the record, because the cached result omits the payload."""
         key = begun.key if isinstance(begun, RecordShared) else command.key
-        record = self.look_up(command.tenant, key)
+        record = self.look_up(command.tenant, key) if key == command.key else self.find(command.tenant, key)
         if record is not None and record.state is not RecordState.RETRYABLE:
             is_unchanged = record.attempt == begun.attempt and outcome_of(record) is begun.outcome
             if is_unchanged:
@@ -607,6 +608,38 @@ class Records(Part):
         record = self.table.get(key)
         return None if record is None else record.counted_until_ms or record.expires_ms or None
 
+    # ---- the records of an occurrence that is sealed (jobs/sealing.py) -------------------------------------------
+
+    def of_group(self, group: ProgressKey) -> list[Record]:
+        """Return an occurrence's effects and its trigger's key, even those that have expired."""
+        trigger_key = self.trigger_keys.get(group[:2], {}).get(group)
+        return self.effects(group) + ([self.table[trigger_key]] if trigger_key else [])
+
+    def seal_group(self, group: ProgressKey) -> list[Record]:
+        """Seal an occurrence's records, except for those with job scope, and return them as they are sealed."""
+        sealed = []
+        for record in sorted(self.of_group(group), key=lambda each: each.key):
+            if record.has_job_scope:
+                continue
+            if self._is_expired(record):
+                self._forget(record)
+                continue
+            sealed.append(replace(record, kept=self._is_retained(record)))
+            self._remove(record)
+            self._sealed.add(sealed[-1])
+        return sealed
+
+    def recall_group(self, group: ProgressKey, keys: Iterable[str]) -> None:
+        for key in keys:
+            record = self._sealed.get(group[0], key)
+            if record is not None and record.group == group:  # An expired key may have been used again.
+                self._put(replace(record, kept=False))
+
+    def list_after(self, after: RecordKey, limit: int) -> list[Record]:
+        """Return the next live records of all tenants, sorted by key."""
+        keys = heapq.merge(*(order.starting_at(after) for order in self._order.values()))
+        return [self.table[key] for key in islice((key for key in keys if key != after), limit)]
+
     # ---- sealing the records of older releases -------------------------------------------------------------------
 
     def schedule_sealing(self) -> None:
@@ -673,6 +706,8 @@ class Records(Part):
 
     def _is_retained(self, record: Record) -> bool:
         """Return whether an occurrence still needs the record, as an effect or a trigger's key, despite its expiry."""
+        if record.kept:
+            return True
         if record.effect is None:
             # A trigger's key lasts as long as the occurrence that it created. Other records have no ``triggered``.
             if record.triggered is None or self.occurrences is None:

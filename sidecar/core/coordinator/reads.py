@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Container, Iterable, Mapping
-from typing import Any
+from collections.abc import Callable, Container, Iterable, Mapping
+from typing import Any, TypeVar
 
 from sidecar.core.coordination.election_index import ElectionIndex
 from sidecar.core.coordination.elections import Election, Elections
@@ -26,6 +26,9 @@ from sidecar.core.kernel.events import Event
 from sidecar.core.kernel.levels import FeatureLevel
 from sidecar.core.kernel.ordering import SortedKeys
 from sidecar.core.kernel.results import Result
+from sidecar.core.kernel.sealed_view import View
+
+T = TypeVar("T")
 
 
 class CoordinatorReads:
@@ -178,15 +181,25 @@ class CoordinatorReads:
         """Return a record unless it is sealed, as finished plain records are."""
         return self._records.find(tenant, key)
 
-    def live_records(self, tenant: str, prefix: str, after: str, limit: int) -> list[Record]:
-        return self._records.page(tenant, prefix, after, limit, None)
-
     def plan_lookup(self, tenant: str, key: str) -> Read[Record | None]:
         return self._records.plan_lookup(tenant, key)
 
     def plan_page(self, tenant: str, prefix: str, after: str, limit: int, state: RecordState | None) -> Read[Listing]:
         """Return a read of a page of records, sorted by key. With ``state``, only records in that state count."""
         return self._records.plan_page(tenant, prefix, after, limit, state)
+
+    def read_with(self, view: View, read: Callable[[], T]) -> T:
+        """Run a read once. Its result counts only if the view then has no misses (kernel/sealed_view.py)."""
+        self._ledger.view = view.start_run(self._context.now_ms)
+        try:
+            return read()
+        finally:
+            self._ledger.view = None
+
+    @property
+    def read_bytes(self) -> int:
+        """The size of the sealed work that the running read has asked for."""
+        return self._ledger.get_view().used_bytes
 
     def want_rows(self, commands: Iterable[Any]) -> bool:
         """Request the sealed rows that these commands may read. Return True if they can be applied now."""

@@ -10,6 +10,7 @@ import msgspec
 from msgspec.structs import replace
 
 from sidecar.core.jobs import specification
+from sidecar.core.jobs.occurrence_rows import Origin
 from sidecar.core.jobs.specification import JobSpec
 from sidecar.core.jobs.specification_checks import job_name_problem, specification_problem
 from sidecar.core.kernel import field_bounds as bounds
@@ -193,6 +194,10 @@ class Settlement(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
     missed: tuple[Missed, ...] = ()
     failed: Annotated[bool, Since(Feature.ALERTS)] = False  # True if the leader cannot compute the schedule
     ahead: Annotated[bool, Since(Feature.CLOCK_ALERTS)] = False  # True if the job waits because a clock was ahead
+
+    def list_times(self) -> list[int]:
+        """Return the due times under which the settlement creates rows."""
+        return [*(each.due_ms for each in self.due), *(each.last_due_ms for each in self.missed)]
 
     def problem(self) -> str | None:
         start_ms = self.settled_ms
@@ -380,6 +385,30 @@ class RetryOccurrence(Command, frozen=True, tag=49):
 
     def audit_detail(self) -> str:
         return "only a wake" if self.wake else ""
+
+
+class NamedOccurrence(msgspec.Struct, frozen=True, array_like=True):
+    tenant: str
+    job: str
+    due_ms: int
+    sequence: int
+    origin: Origin
+
+
+class ShortenHistory(Command, frozen=True, tag=121):
+    """Remove those of these sealed occurrences that are due to leave the history (shortening.py)."""
+
+    LEVEL = Feature.SEALED_ROWS
+    REPEATABLE = True
+    IS_DUTY = True
+
+    occurrences: tuple[NamedOccurrence, ...] = ()
+    for_space: bool = False  # True if they are their tenant's first to give way on a full disk
+    emptied: tuple[tuple[str, str, int], ...] = ()  # the erasures that have no sealed row left (erasure.py)
+
+    def problem(self) -> str | None:
+        is_too_long = len(self.occurrences) + len(self.emptied) > bounds.SHORTENED_MAX
+        return f"occurrences and emptied must be at most {bounds.SHORTENED_MAX}" if is_too_long else None
 
 
 def _definition_problem(job: JobDefinition) -> str | None:

@@ -4,6 +4,7 @@ Rules
   * An erasure never hides work: it is rejected while a run or an effect is active, or an outcome is in doubt.
   * The command deletes the job and queues its name. Deadlines then remove a bounded number of rows in each slice of
     cluster time (sweeps.py), so the erasure finishes without its caller. Until then, no job can have that name.
+  * The leader recalls the job's sealed work (duties/history.py). The erasure waits until it reports that none is left.
   * Only the records that name the job are removed: its effects, its triggers' keys and its rejections.
   * A *scan* then blanks the job's errors and keys in the events. It takes slices too, for one tenant at a time.
   * Last, each part blanks the texts that it has copied from the job (``Part.on_jobs_erased``, ``Part.on_keys_erased``).
@@ -26,6 +27,7 @@ from sidecar.core.jobs import sweeps
 from sidecar.core.jobs.jobs import Jobs
 from sidecar.core.jobs.occurrence_rows import key_name, progress_key
 from sidecar.core.jobs.occurrences import Occurrences
+from sidecar.core.jobs.sealing import Sealing
 from sidecar.core.jobs.steps import Steps
 from sidecar.core.kernel.agenda import Rank
 from sidecar.core.kernel.context import Context
@@ -49,6 +51,7 @@ class Scan(msgspec.Struct, frozen=True, array_like=True):
 
 
 ERASURES = Table(52, list[Key], since=Feature.ERASURE)
+ON_DISK = Table(57, list[tuple[Key, int]], since=Feature.SEALED_ROWS)
 SCAN = Value(22, Scan, Scan(), since=Feature.ERASED_KEYS)
 
 
@@ -62,11 +65,13 @@ class Erasure(Part):
         self._scan = context.stored.value(SCAN)
         self._slice_ms: int | None = None
         self._next_slice = context.agenda.kind(Rank.ERASURE, lambda _: self._slice_ms, self._erase_slice)
-        for key in context.stored.rows(ERASURES):
-            self.start(key)
+        # The erasures that may have sealed rows left. The number tells one from a later one of the same name.
+        self.on_disk = dict(context.stored.rows(ON_DISK))
+        self._queue.update(dict.fromkeys(context.stored.rows(ERASURES)))
+        self._schedule()
 
     def collect_state(self) -> Saved:
-        return {ERASURES: list(self._queue), SCAN: self._scan}
+        return {ERASURES: list(self._queue), ON_DISK: list(self.on_disk.items()), SCAN: self._scan}
 
     def check(self, key: Key) -> Rejected | None:
         """Return a rejection if the job has work that is running or in doubt."""
@@ -82,8 +87,14 @@ class Erasure(Part):
         return None
 
     def start(self, key: Key) -> None:
+        if key not in self._queue and (serial := self._context.part(Sealing).last_bundle):
+            self.on_disk[key] = serial
         self._queue[key] = None
         self._schedule()
+
+    def note_emptied(self, key: Key, serial: int) -> None:
+        if self.on_disk.get(key) == serial:
+            del self.on_disk[key]
 
     def _schedule(self) -> None:
         self._slice_ms = None
@@ -101,7 +112,7 @@ class Erasure(Part):
             is_cancelling = key in self._occurrences.sweeps
             while left > 0 and not is_cancelling and (removed := self._remove_next(key)):
                 left -= removed
-            (self._queue if left <= 0 or is_cancelling else finished)[key] = None
+            (self._queue if left <= 0 or is_cancelling or key in self.on_disk else finished)[key] = None
             if left <= 0:
                 break
         if self._context.has(Feature.ERASED_KEYS):

@@ -5,7 +5,7 @@ Rules
     must name the occurrence's last attempt, so a stale decision is rejected. Such a retry passes the checks of
     repeats.py, and itself confirms that an at-most-once handler may start again.
   * Resolving a failed or missed occurrence as failed gives it up. It keeps its state, error, payload and end time, but
-    no longer needs attention, and is evicted like any other row (eviction.py).
+    no longer needs attention, or counts among the job's failed triggers.
   * An effect is in doubt if nobody knows whether it happened. An occurrence that is held for such effects continues
     automatically once all of them are resolved. If the occurrence was cancelled or its job was deleted, or if
     repeats.py finds an obstacle, it ends as cancelled instead.

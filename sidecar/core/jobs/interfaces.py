@@ -7,8 +7,9 @@ job pass through ``ChangeReview`` (jobs.py). The hooks of ``Part`` are the only 
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 
+from sidecar.core.jobs.bundles import Bundle
 from sidecar.core.jobs.jobs import Job
 from sidecar.core.jobs.occurrence_rows import Occurrence, OccurrenceKey
 from sidecar.core.jobs.reasons import Waiting
@@ -20,6 +21,7 @@ from sidecar.core.kernel.context import Context
 from sidecar.core.kernel.ordering import Key
 from sidecar.core.kernel.part import Part
 from sidecar.core.kernel.results import Rejected
+from sidecar.core.kernel.snapshot import Saved
 
 
 class StartChecks(ABC):
@@ -85,3 +87,10 @@ class JobListener(Part):
     def on_occurrence_removed(self, key: OccurrenceKey) -> None: ...  # from the history
     def on_run_started(self, run: Run) -> None: ...
     def on_run_ended(self, run: Run, end: RunEnd) -> None: ...  # the occurrence is updated afterwards
+
+    def take_out(self, rows: Sequence[Occurrence]) -> Saved:
+        """Remove and return the part's rows for these occurrences, which are about to be sealed (sealing.py)."""
+        return {}
+
+    def put_back(self, bundle: Bundle) -> None:
+        """Store those rows again. Their occurrences are back in the table."""

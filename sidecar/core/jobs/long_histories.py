@@ -50,6 +50,8 @@ class LongHistories:
             return None
         if too_long := min(filter(self._exceeds_count, self._rows), default=None):
             return too_long
+        if self._context.has(Feature.SEALED_ROWS):
+            return None
         for kind, amounts in (("occurrences", self._rows), ("job_bytes", self._bytes)):
             tenants = self._tenants.usage["occurrences"].extra
             if crowded := {each: None for each in tenants if room_left(self._tenants.usage[kind], each) < 0}:

@@ -103,7 +103,7 @@ STORED_ORDER = (
     "one_shot", "lost_allowance", "deferrals_in_a_row", "triggered_by", "by_operator", "reports_costs",
     "checkpoint_revision", "needs_paths", "asked", "forgotten", "spared", "result_type", "restarts", "restart_series",
     "succeeded_token", "handed_over", "outage_since_ms", "key_words", "capped_by_unconfirmed", "kept_payload",
-    "woken", "rejected_attempt", "is_follow_up", "has_fixed_deadline", "surplus",
+    "woken", "rejected_attempt", "is_follow_up", "has_fixed_deadline", "surplus", "stays",
 )  # fmt: skip
 
 # A field keeps the position that a base class has given it. So ``Occurrence`` can declare its fields in any order.
@@ -254,6 +254,8 @@ class Occurrence(_InStoredOrder, frozen=True, kw_only=True, array_like=True, gc=
     held: bool = False  # for review; the row does not expire meanwhile
     # True if the row is beyond its job's ``history_count``, and stays only for its caller to collect the result.
     surplus: Annotated[bool, Since(Feature.SPARED_WORK)] = False
+    # True if the row was due to be sealed since it last ended, and had to stay in memory (sealing.py).
+    stays: Annotated[bool, Since(Feature.SEALED_ROWS)] = False
     # If the occurrence was cancelled while the outcome of one of its effects was unknown, the reason for the
     # cancellation. The occurrence ends as cancelled once all such effects are resolved.
     cancelled_for: Annotated[str, Since(Feature.EFFECTS)] = ""
@@ -416,6 +418,11 @@ class Occurrence(_InStoredOrder, frozen=True, kw_only=True, array_like=True, gc=
     def is_rejected(self) -> bool:
         """True if the occurrence has failed only because a person rejected its call."""
         return 0 < self.rejected_attempt == self.attempt and self.reason == Why.NOT_RETRYABLE
+
+    @property
+    def may_be_rejected(self) -> bool:
+        """True if only its calls can show that it was not rejected, because older rows lack ``rejected_attempt``."""
+        return self.asked > 0 and self.reason == Why.NOT_RETRYABLE
 
     @property
     def is_resolved(self) -> bool:

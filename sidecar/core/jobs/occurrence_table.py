@@ -4,15 +4,15 @@ Rules
   * A job keeps up to ``history_count`` finished occurrences of each outcome, so many successes cannot push out a
     failure. The occurrence that ended first is removed first. Rows also expire after the job's current history age.
   * So that callers can collect their results, a count of at least ``COLLECTING_COUNT_MIN`` removes no trigger that
-    ended in the last day. Such a row is marked as ``surplus`` instead, and no longer counts. eviction.py removes it.
-  * A long history gives way to everything else, and shrinks gradually (long_histories.py).
+    ended in the last day. Such a row is marked as ``surplus`` instead, and no longer counts. shortening.py removes it.
+  * A long history shrinks gradually (long_histories.py).
   * Occurrences that are held for review are never removed.
   * ``history_count`` does not apply to unsuccessful occurrences with their own payload, so all of them can be retried.
-  * The history gives way when the table or the byte limit is full (eviction.py). If unfinished and held work fills
-    them, scheduled occurrences are recorded as missed, and triggers and backfills are rejected.
+  * The table has only the recent history, and the rest is sealed (sealing.py). If unfinished and held work fills
+    it, scheduled occurrences are recorded as missed, and triggers and backfills are rejected.
   * The outcome of a run can always be stored.
   * The steps and effects of an occurrence are kept until it has left the history, or has succeeded and cannot be
-    retried. Once it has ended, its steps can also be evicted (step_space.py).
+    retried.
 
 Terms
   * ``sequence`` is 0 for a scheduled occurrence. Only triggers and backfills have another one.
@@ -34,10 +34,12 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
+from sidecar.core.coordination.ledger import Ledger
 from sidecar.core.coordination.record_rows import ProgressKey
 from sidecar.core.coordination.records import Records
 from sidecar.core.coordination.tenants import Tenants, Usage
-from sidecar.core.jobs import reasons
+from sidecar.core.jobs import bundles, reasons
+from sidecar.core.jobs.bundles import Bundle, Kept, SealedHistory, Shelf
 from sidecar.core.jobs.history_order import HistoryOrder, Standing
 from sidecar.core.jobs.jobs import Jobs
 from sidecar.core.jobs.long_histories import ORDINARY_ROWS, REMOVED_PER_REQUEST_MAX, REMOVED_PER_TICK_MAX, LongHistories
@@ -50,12 +52,13 @@ from sidecar.core.jobs.occurrence_rows import (
     Origin,
     ResultType,
     progress_key,
+    row_key,
 )
 from sidecar.core.jobs.reasons import Why
 from sidecar.core.jobs.seams import OldEviction, OldHistory
 from sidecar.core.jobs.specification import JobSpec
 from sidecar.core.jobs.step_space import Need
-from sidecar.core.jobs.steps import Steps
+from sidecar.core.jobs.steps import STEPS, Steps, StoredStep
 from sidecar.core.jobs.sweeps import FIRST_ATTEMPTS, SLICE_MS, SWEEPS, WAITING_GROUPS, Backlog, Group, Sweep
 from sidecar.core.jobs.trimmed import Trimmed
 from sidecar.core.jobs.waits import Wait, Waiter
@@ -71,7 +74,7 @@ from sidecar.core.kernel.snapshot import Saved, Table, Value
 
 # The most history rows that are evicted to fit one new occurrence, without HISTORY_GIVES_WAY (legacy/).
 EVICTIONS_MAX = 100
-# Results of at least this size can be dropped without their rows (eviction.py).
+# Results of at least this size can be dropped without their rows (legacy/).
 LARGE_BYTES = 4_096
 # An occurrence needs attention once it has lost this many replicas in a row. runs/crashes.py decides by it too.
 LOSSES_SHOWN = 4
@@ -124,6 +127,7 @@ class Shortening(NamedTuple):
 
 
 OCCURRENCES = Table(11, list[Occurrence])
+SEALED = Table(56, list[SealedHistory], since=Feature.SEALED_ROWS)
 SHORTENINGS = Value[list[Shortening]](20, list[Shortening], [], since=Feature.HISTORY_GIVES_WAY)
 
 
@@ -135,11 +139,13 @@ class OccurrenceTable(Part, ABC):
         self._jobs = context.part(Jobs)
         self._records = context.part(Records)
         self._steps = context.part(Steps)
+        self._ledger = context.part(Ledger)
         self._old_history = context.seam(OldHistory)
         self._old_eviction = context.seam(OldEviction)
         self._start_by = context.agenda.kind(Rank.OCCURRENCE_START, self._start_due_ms, self._on_start_deadline)
         self._becomes_ready = context.agenda.kind(Rank.OCCURRENCE_READY, self._ready_due_ms, self._become_ready)
         self.table: dict[OccurrenceKey, Occurrence] = {}
+        self.sealed: dict[Key, SealedHistory] = {}
         self._records.occurrences = self
         self.trimmed = Trimmed()
         # The jobs that have sweeps, in round-robin order. Each list is shared with the job's ``backlog``.
@@ -178,10 +184,13 @@ class OccurrenceTable(Part, ABC):
             self.put(row)
             if row.question is not None and self.is_ending(row):
                 self._count_ending_requests((row.tenant, row.job), 1)
+        for history in context.stored.rows(SEALED):
+            self.put_sealed((history.tenant, history.job), history)
 
     def collect_state(self) -> Saved:
         sweeps = [sweep.saved(job) for job, of_job in self.sweeps.items() for sweep in of_job]
-        return {OCCURRENCES: list(self.table.values()), SWEEPS: sweeps, SHORTENINGS: sorted(self.shortenings.values())}
+        rows: Saved = {OCCURRENCES: list(self.table.values()), SEALED: list(self.sealed.values())}
+        return {**rows, SWEEPS: sweeps, SHORTENINGS: sorted(self.shortenings.values())}
 
     def on_jobs_erased(self, jobs: Collection[Key]) -> None:
         self.trimmed.forget(jobs)
@@ -216,7 +225,7 @@ class OccurrenceTable(Part, ABC):
             positions = self.by_job[tenant, job].counted[outcome]
             if usage := self._long.find_shortage(history):
                 self.note_shortening((tenant, job), positions[0][0], usage)
-            self._trim_oldest((tenant, job), positions)
+            self.trim_oldest((tenant, job), positions)
             if not self._is_long(len(positions)):
                 self.trim_history((tenant, job))
             left -= 1
@@ -370,6 +379,59 @@ class OccurrenceTable(Part, ABC):
         """Count the rows of a job, or of a tenant (job ""), that have an open approval request."""
         return len(self.approval_order.get(scope, ())) - self._ending_requests[scope]
 
+    # ---- sealed work (sealing.py). An apply may ask only about the groups that are in memory ---------------------
+
+    def find_bundle(self, group: ProgressKey) -> Bundle | None:
+        if group[:2] not in self.sealed or self.sharing_progress(group):
+            return None
+        view = self._ledger.get_view()
+        chunks = bundles.find_chunks(group, view.get)
+        if chunks and chunks[0].serial not in view.decoded:
+            view.decoded[chunks[0].serial] = bundles.join(chunks)
+        return view.decoded[chunks[0].serial] if chunks else None
+
+    def find_group(self, group: ProgressKey) -> list[Occurrence]:
+        """Like ``sharing_progress``, and also for sealed rows."""
+        bundle = self.find_bundle(group)
+        return self.sharing_progress(group) if bundle is None else bundle.rows(OCCURRENCES)
+
+    def find(self, key: OccurrenceKey) -> Occurrence | None:
+        rows = (row for group in bundles.groups_at(*key) for row in self.find_group(group))
+        return self.table.get(key) or next((row for row in rows if row_key(row) == key), None)
+
+    def find_steps(self, group: ProgressKey) -> dict[str, StoredStep]:
+        bundle = self.find_bundle(group)
+        return self._steps.of(group) if bundle is None else {s.key: s for s in bundle.rows(STEPS) if not s.page}
+
+    def count_sealed(self, key: Key, shelf: Shelf) -> int:
+        return self.sealed[key].count(shelf) if key in self.sealed else 0
+
+    def count_undone(self, key: Key, state: OccurrenceState) -> int:
+        live = self.by_job[key].undone.get(state, ()) if key in self.by_job else ()
+        return len(live) + self.count_sealed(key, (state, Kept.UNDONE))
+
+    def count_beyond(self, key: Key, state: OccurrenceState) -> int:
+        """Return by how many rows of an outcome a job exceeds its ``history_count``. A deleted job has none."""
+        job = self._jobs.table.get(key)
+        if job is None:
+            return 0
+        live = self.by_job[key].counted.get(state, ()) if key in self.by_job else ()
+        return len(live) + self.count_sealed(key, (state, Kept.COUNTED)) - job.spec.history_count
+
+    def put_sealed(self, key: Key, history: SealedHistory | None) -> None:
+        """Store what is known of a job's sealed work. That takes the memory of an occurrence."""
+        self._rows.add(key[0], (history is not None) - (key in self.sealed))
+        if history is None:
+            self.sealed.pop(key, None)
+            return
+        self.sealed[key] = history
+        if history.counts:
+            self._index_of(key)
+
+    def put_steps(self, group: ProgressKey, bundle: Bundle) -> None:
+        self._steps.put_back(bundle)
+        self._update_steps(group)
+
     # ---- the rows in sweeps (sweeps.py) --------------------------------------------------------------------------
 
     def _sweep_of(self, row: Occurrence) -> Sweep | None:
@@ -436,14 +498,17 @@ class OccurrenceTable(Part, ABC):
 
     # ---- the table -----------------------------------------------------------------------------------------------
 
+    def _index_of(self, key: Key) -> JobIndex:
+        if key not in self.by_job:
+            self.by_job[key] = JobIndex(key, self.sweeps.get(key, []))
+            self.job_order.add(key)
+        return self.by_job[key]
+
     def put(self, row: Occurrence) -> None:
         """Insert or replace a row, and update all indexes and deadlines."""
         key = (row.tenant, row.job, row.due_ms, row.sequence)
         job_key = (row.tenant, row.job)
-        index = self.by_job.get(job_key)
-        if index is None:
-            index = self.by_job[job_key] = JobIndex(job_key, self.sweeps.get(job_key, []))
-            self.job_order.add(index.key)
+        index = self.by_job.get(job_key) or self._index_of(job_key)
 
         before = self.table.get(key)
         if before is None:
@@ -497,7 +562,7 @@ class OccurrenceTable(Part, ABC):
             self._steps.release(occurrence)
 
     def _add_to_indexes(self, index: JobIndex, key: OccurrenceKey, row: Occurrence) -> None:
-        self._bytes.add(row.tenant, _size_of(row))
+        self._bytes.add(row.tenant, data_size_of(row))
         if row.state in UNFINISHED:
             self._add_unfinished(index, key, row)
         elif row.held:
@@ -517,7 +582,7 @@ class OccurrenceTable(Part, ABC):
         position = (row.ended_ms, row.due_ms, row.sequence)
         self.history_rows += 1
         self._rows.add_in_history(row.tenant, 1)
-        self._bytes.add_in_history(row.tenant, _size_of(row) + self._attached.get(key, 0))
+        self._bytes.add_in_history(row.tenant, data_size_of(row) + self._attached.get(key, 0))
         insort(index.history, position)
         if row.is_undone_trigger:
             insort(index.undone.setdefault(row.state, []), position)
@@ -526,7 +591,7 @@ class OccurrenceTable(Part, ABC):
             self._count_extra(index, row, 1)
         if droppable := _droppable_bytes(row):
             self._bytes.add_evictable(row.tenant, droppable)
-        self.history_order.count(row, 1, _size_of(row), droppable)
+        self.history_order.count(row, 1, data_size_of(row), droppable)
         self._arm_expiry(index)
 
     def _add_unfinished(self, index: JobIndex, key: OccurrenceKey, row: Occurrence) -> None:
@@ -555,7 +620,7 @@ class OccurrenceTable(Part, ABC):
                 self._add_ready(index, row)
 
     def _remove_from_indexes(self, index: JobIndex, key: OccurrenceKey, row: Occurrence) -> None:
-        self._bytes.add(row.tenant, -_size_of(row))
+        self._bytes.add(row.tenant, -data_size_of(row))
         if row.state in UNFINISHED:
             self._remove_unfinished(index, key, row)
         elif row.held:
@@ -575,7 +640,7 @@ class OccurrenceTable(Part, ABC):
         position = (row.ended_ms, row.due_ms, row.sequence)
         self.history_rows -= 1
         self._rows.add_in_history(row.tenant, -1)
-        self._bytes.add_in_history(row.tenant, -_size_of(row) - self._attached.get(key, 0))
+        self._bytes.add_in_history(row.tenant, -data_size_of(row) - self._attached.get(key, 0))
         del index.history[bisect_left(index.history, position)]
         if row.is_undone_trigger:
             undone = index.undone[row.state]
@@ -586,7 +651,7 @@ class OccurrenceTable(Part, ABC):
             del counted[bisect_left(counted, position)]
         if droppable := _droppable_bytes(row):
             self._bytes.add_evictable(row.tenant, -droppable)
-        self.history_order.count(row, -1, _size_of(row), droppable)
+        self.history_order.count(row, -1, data_size_of(row), droppable)
         self._arm_expiry(index)
 
     def _remove_unfinished(self, index: JobIndex, key: OccurrenceKey, row: Occurrence) -> None:
@@ -646,6 +711,15 @@ class OccurrenceTable(Part, ABC):
 
     def remove(self, row: Occurrence) -> None:
         """Delete a row, and release its steps and effects unless another row needs them."""
+        self.take_out(row)
+        self._on_removed(row)
+
+    def evict(self, row: Occurrence) -> None:
+        """Remove a row whose caller may still be waiting for its result (trimmed.py)."""
+        self.remove(row)
+        self.trimmed.add(row, self._context.now_ms)
+
+    def take_out(self, row: Occurrence) -> None:
         key = (row.tenant, row.job, row.due_ms, row.sequence)
         index = self.by_job[row.tenant, row.job]
         self._remove_from_indexes(index, key, row)
@@ -656,7 +730,7 @@ class OccurrenceTable(Part, ABC):
             del index.notable[bisect_left(index.notable, (row.due_ms, row.sequence))]
         if not row.sequence:
             del index.scheduled[bisect_left(index.scheduled, row.due_ms)]
-        if not index.order:
+        if not index.order and not (index.key in self.sealed and self.sealed[index.key].counts):
             del self.by_job[index.key]
             self.job_order.remove(index.key)
             # The machine may now delete a job that has ``remove_when_over``.
@@ -666,7 +740,6 @@ class OccurrenceTable(Part, ABC):
         if row.can_continue:
             self._retain(occurrence, -1)
         self._update_steps(occurrence)
-        self._on_removed(row)
 
     def _add_ready(self, index: JobIndex, row: Occurrence) -> None:
         if index.backlog.sweep_of(row) is not None:
@@ -704,6 +777,8 @@ class OccurrenceTable(Part, ABC):
         return (row.held or row.state in UNFINISHED) if only_open else not self._is_extra(key)
 
     def _is_extra(self, key: OccurrenceKey) -> bool:
+        if self._context.has(Feature.SEALED_ROWS):
+            return False
         row = self.table[key]
         positions = self.by_job[key[:2]].counted.get(row.state, [])
         if row.held or row.has_undone_payload or not self._is_long(len(positions)):
@@ -715,7 +790,7 @@ class OccurrenceTable(Part, ABC):
         positions = index.counted[row.state]
         if len(positions) > ORDINARY_ROWS:
             _, due_ms, sequence = min((row.ended_ms, row.due_ms, row.sequence), positions[-ORDINARY_ROWS - 1])
-            self._long.count((*index.key, row.state), change, _size_of(self.table[(*index.key, due_ms, sequence)]))
+            self._long.count((*index.key, row.state), change, data_size_of(self.table[(*index.key, due_ms, sequence)]))
 
     def trim_history(self, key: Key) -> None:
         """Remove the job's oldest history rows until at most ``history_count`` of each outcome remain."""
@@ -734,19 +809,17 @@ class OccurrenceTable(Part, ABC):
         for outcome in self._outcomes_to_trim(index):
             positions = index.counted[outcome]
             while bisect_left(positions, (ended_by_ms + 1,)) > count:
-                self._trim_oldest(key, positions)
+                self.trim_oldest(key, positions)
                 if self._is_long(len(positions)):
                     break  # ``remove_expired`` continues.
 
-    def _trim_oldest(self, key: Key, positions: list[tuple[int, int, int]]) -> None:
+    def trim_oldest(self, key: Key, positions: list[tuple[int, int, int]]) -> None:
         _, due_ms, sequence = positions[0]
         row = self.table[(*key, due_ms, sequence)]
         if self._awaits_collection(row):
             self.put(replace(row, surplus=True))
-            return
-        self.remove(row)
-        # A caller may still be waiting for the row's result (trimmed.py).
-        self.trimmed.add(row, self._context.now_ms)
+        else:
+            self.evict(row)
 
     def _awaits_collection(self, row: Occurrence) -> bool:
         job = self._jobs.table.get((row.tenant, row.job))
@@ -902,6 +975,6 @@ def _droppable_bytes(row: Occurrence) -> int:
     return large_result + (len(row.payload or b"") + len(row.checkpoint) if row.resumable else 0)
 
 
-def _size_of(row: Occurrence) -> int:
+def data_size_of(row: Occurrence) -> int:
     """Return the number of bytes that the row counts against ``job_bytes_max``."""
     return len(row.checkpoint) + len(row.result) + len(row.error) + len(row.payload or row.kept_payload or b"")

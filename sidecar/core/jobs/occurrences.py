@@ -170,8 +170,8 @@ class OccurrenceCallbacks(Protocol):
         """Return the reason why a ready occurrence cannot start."""
 
     @abstractmethod
-    def keep_trigger_end(self, row: Occurrence) -> None:
-        """Note the outcome of a removed occurrence beside its trigger's key."""
+    def on_left_history(self, row: Occurrence) -> None:
+        """Handle a removed occurrence, before the listeners drop what they have kept for it."""
 
 
 class Occurrences(OccurrenceTable):
@@ -371,16 +371,21 @@ class Occurrences(OccurrenceTable):
             return job
         return switched_off(switch, self._context.level)
 
-    def why_no_backfill(self, job: Job, due_ms: int, command: BackfillJob) -> str:
-        """Return the obstacle for which a backfill must leave out this due time, or "" if it may run."""
+    def why_no_backfill(self, job: Job, due_ms: int, command: BackfillJob, sealed: Iterable[Occurrence] = ()) -> str:
+        """Return the obstacle for which a backfill must leave out this due time, or "" if it may run.
+
+        A dry run recalls nothing, and passes the due time's ``sealed`` rows instead.
+        """
         waived = [*OUTCOME_LOST] if command.repeat_forgotten else []
         if command.repeat_at_most_once:
             waived.append(Obstacle.AT_MOST_ONCE)
-        obstacle = self._obstacle(job, due_ms, waived)
+        obstacle = self._obstacle(job, due_ms, waived, sealed)
         return "" if obstacle is None else str(obstacle)
 
-    def _obstacle(self, job: Job, due_ms: int, waived: Container[Obstacle] = ()) -> Obstacle | None:
-        rows = self._evidence(job, due_ms)
+    def _obstacle(
+        self, job: Job, due_ms: int, waived: Container[Obstacle] = (), sealed: Iterable[Occurrence] = ()
+    ) -> Obstacle | None:
+        rows = [*self._evidence(job, due_ms), *sealed]
         return self._repeats.obstacle(job, due_ms, rows, waived, restored=self._restoration.covers(due_ms))
 
     def _evidence(self, job: Job, due_ms: int) -> list[Occurrence]:
@@ -708,6 +713,9 @@ class Occurrences(OccurrenceTable):
         return job is not None and job.spec.overlap is Overlap.SKIP and self._has_later_due_time(row)
 
     def _has_later_due_time(self, row: Occurrence) -> bool:
+        sealed = self.sealed.get((row.tenant, row.job))
+        if sealed is not None and sealed.last_scheduled_ms > row.due_ms:
+            return True
         latest = self.by_job[(row.tenant, row.job)].order[-OVERTAKING_SEARCH_MAX:]
         scheduled_ms = (due_ms for due_ms, sequence in reversed(latest) if not sequence)
         return any(due_ms > row.due_ms for due_ms in scheduled_ms)
@@ -953,6 +961,7 @@ class Occurrences(OccurrenceTable):
             succeeded_token=0 if all_done else row.succeeded_token,
             spared=unknown and context.has(Feature.SAFE_REPEATS),
             parked=False,
+            stays=False,
             ended_ms=stamp.cluster_ms,
             ended_wall_ms=stamp.wall_ms,
             expires_ms=stamp.cluster_ms + age_ms,
@@ -1108,6 +1117,9 @@ class Occurrences(OccurrenceTable):
             return
         *earlier, _ = self._jobs.revisions[job.tenant, job.name]
         is_new_time = not earlier or earlier[-1].spec.schedule.at_ms != at_ms
+        sealed = self.sealed.get((job.tenant, job.name))
+        if sealed is not None and sealed.newest[0] >= at_ms:  # It may have run.
+            return
         if is_new_time and not self._evidence(job, at_ms) and self._obstacle(job, at_ms) is None:
             self._ensure_capacity(job.tenant)
             self._miss(job, at_ms, at_ms, count=1, reason=reasons.write(Why.ALREADY_PAST))
@@ -1138,7 +1150,7 @@ class Occurrences(OccurrenceTable):
                 self.end(row, OccurrenceState.CANCELLED, Why.JOB_DELETED)
 
     def _on_removed(self, row: Occurrence) -> None:
-        self._callbacks.keep_trigger_end(row)
+        self._callbacks.on_left_history(row)
         key = row_key(row)
         for listener in self._context.overriding(JobListener, "on_occurrence_removed"):
             listener.on_occurrence_removed(key)

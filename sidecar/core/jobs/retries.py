@@ -34,6 +34,7 @@ from sidecar.core.jobs.jobs import Jobs
 from sidecar.core.jobs.occurrence_rows import (
     UNFINISHED,
     Occurrence,
+    OccurrenceKey,
     OccurrenceState,
     Origin,
     ResultType,
@@ -76,11 +77,11 @@ class Retries(Part):
 
     def retry(self, command: RetryOccurrence) -> Done | Rejected:
         """Queue an ended occurrence again with all its attempts, after dropping any steps that the command names."""
-        self._occurrences.sweep_early((command.tenant, command.job, command.due_ms, command.sequence))
+        self._occurrences.sweep_early(key_of(command))
         by = self._context.by
         # Only an audited request has an author. Any other request is not restricted.
         role = Role.OPERATOR if by is None else by.role
-        row = self.check(command, role)
+        row = self.check(command, role, self._occurrences.table.get(key_of(command)))
         if isinstance(row, Rejected):
             return row
         if command.wake:
@@ -157,9 +158,8 @@ class Retries(Part):
             nothing_since_backup=row.nothing_since_backup or command.nothing_since_backup,
         )
 
-    def check(self, command: RetryOccurrence, role: Role) -> Occurrence | Rejected:
+    def check(self, command: RetryOccurrence, role: Role, row: Occurrence | None) -> Occurrence | Rejected:
         """Return the occurrence that the command would retry, or the rejection for a caller with ``role``."""
-        row = self._occurrences.table.get((command.tenant, command.job, command.due_ms, command.sequence))
         if row is None:
             return occurrence_not_found(command.job)
         row = self._occurrences.as_swept(row)  # A dry run cannot sweep early.
@@ -208,16 +208,16 @@ class Retries(Part):
         return may_have_started(rows, forgotten=are_marked(rows, row.due_ms), restored=restored)
 
     def _sharing_progress(self, row: Occurrence) -> list[Occurrence]:
-        return [self._occurrences.as_swept(each) for each in self._occurrences.sharing_progress(progress_key(row))]
+        return [self._occurrences.as_swept(each) for each in self._occurrences.find_group(progress_key(row))]
 
     def check_drop(self, row: Occurrence, key: str) -> Rejected | None:
         """Return a rejection if a retry cannot drop the step ``key`` and the steps after it."""
-        step = self._steps.of(progress_key(row)).get(key)
+        step = self._occurrences.find_steps(progress_key(row)).get(key)
         if step is None or step.result is None:
             return not_retryable(
                 row, "no_step", "the occurrence has no stored result of that step, so a plain retry runs it again"
             )
-        rows = self._occurrences.sharing_progress(step.occurrence)
+        rows = self._occurrences.find_group(step.occurrence)
         if any(each.checkpoint and each.checkpoint_revision >= step.revision for each in rows):
             message = (
                 "a checkpoint was saved after that step, and the retry would continue from it: choose a later step"
@@ -254,6 +254,10 @@ class Retries(Part):
         if refusal := self._repeats.refusal(row, self._sharing_progress(row), CONFIRMED):
             return refusal
         return self._switches.check_kill(row.tenant, row.job)
+
+
+def key_of(command: RetryOccurrence) -> OccurrenceKey:
+    return command.tenant, command.job, command.due_ms, command.sequence
 
 
 def _has_inputs(row: Occurrence) -> bool:

@@ -15,6 +15,7 @@ Terms
 
 from __future__ import annotations
 
+from collections import Counter
 from enum import IntEnum
 
 from sidecar.core.coordination.record_rows import ProgressKey
@@ -46,6 +47,8 @@ class StepSpace:
         tenants = context.part(Tenants)
         self.bytes = tenants.usage["step_bytes"]
         self._unfinished = Usage(tenants, "step_bytes")
+        self._held = Counter[str]()
+        self.in_history = Counter[str]()  # Both are by tenant, and have no zeros.
         self._cohorts: dict[ProgressKey, Cohort] = {}
         self._sizes: dict[Cohort, int] = {}
         self._by_age: dict[Cohort, Sorted[tuple[int, ProgressKey]]] = {}
@@ -79,6 +82,10 @@ class StepSpace:
             self._unfinished.add(tenant, growth)
             return
 
+        amounts = self._held if need is Need.REVIEW else self.in_history
+        amounts[tenant] += growth
+        if not amounts[tenant]:
+            del amounts[tenant]
         self.bytes.add_evictable(tenant, growth)
         # The first entry is evicted first: the lowest need, and then the largest size.
         ranking = self._by_size.setdefault(tenant, Sorted())
@@ -96,10 +103,13 @@ class StepSpace:
         used = self._sizes.get((tenant, Need.RUN, job), 0)
         # The more a job uses, the more space it must leave free, so that it cannot crowd out the runs of other jobs.
         headroom = used // HEADROOM_PART
-        if self._unfinished.fits(tenant, growth + headroom):
+        held = self._held if self._context.has(Feature.SEALED_ROWS) else Counter()
+        needed = growth + headroom + held[tenant]
+        beside = held.total() - held[tenant]
+        if self._unfinished.fits(tenant, needed, beside):
             return None
         what = f"unfinished work has {self._unfinished.total} bytes of steps, of which this job has {used}"
-        return self._unfinished.refusal(tenant, growth + headroom, what)
+        return self._unfinished.refusal(tenant, needed, what, beside)
 
     def headroom(self) -> dict[str, int]:
         """Return for each tenant the most bytes that one of its jobs must leave free."""

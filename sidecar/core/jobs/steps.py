@@ -3,9 +3,9 @@
 Rules
   * A stored result is never overwritten. An operator's retry can drop it, with all steps that were saved after it.
   * Results are kept while the occurrence can continue. After that, only names and durations remain, until the
-    occurrence leaves the history or new steps need the space.
-  * Steps have their own size limit, so they never take space from records. At the limit, the steps of occurrences that
-    have ended are evicted (step_space.py). If that is not enough, new results are rejected.
+    occurrence leaves the history.
+  * Steps have their own size limit, so they never take space from records. It applies to unfinished and held
+    occurrences (step_space.py), and new results are rejected at it. Before SEALED_ROWS, other steps were evicted.
   * A step that runs again may return something else, so the same work may become another effect. After an eviction or a
     drop, a later attempt must therefore reach the earlier effects before it starts a new one
     (``Records.require_path``). Those that may depend on the lost result are marked ``after_loss``, so their arguments
@@ -17,6 +17,7 @@ Rules
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from typing import Annotated
 
 import msgspec
@@ -24,6 +25,7 @@ from msgspec.structs import replace
 
 from sidecar.core.coordination.record_rows import ProgressKey, Record
 from sidecar.core.coordination.records import Records
+from sidecar.core.jobs.bundles import Bundle
 from sidecar.core.jobs.step_space import Need, StepSpace
 from sidecar.core.kernel.context import Context
 from sidecar.core.kernel.levels import Feature, Since
@@ -85,6 +87,7 @@ class Steps(Part):
         super().__init__(context)
         self._records = context.part(Records)
         self._space = StepSpace(context)
+        self.in_history = self._space.in_history
         self._table: dict[ProgressKey, dict[str, StoredStep]] = {}
         self._journals: dict[ProgressKey, dict[str, StoredStep]] = {}
         self.losses = {row.occurrence: row for row in context.stored.rows(LOSSES)}
@@ -106,6 +109,22 @@ class Steps(Part):
 
     def uses_space(self, occurrence: ProgressKey) -> bool:
         return occurrence in self._table or occurrence in self._journals
+
+    def size_of(self, occurrence: ProgressKey) -> int:
+        return sum(map(_size, self._rows_of(occurrence)))
+
+    def take_out(self, occurrence: ProgressKey) -> Saved:
+        """Remove and return all rows of an occurrence that is about to be sealed."""
+        loss = self.losses.pop(occurrence, None)
+        rows = self._rows_of(occurrence)
+        if rows:
+            self.forget(occurrence)
+        return {STEPS: rows, LOSSES: [loss] if loss else []}
+
+    def put_back(self, bundle: Bundle) -> None:
+        self.losses.update((row.occurrence, row) for row in bundle.rows(LOSSES))
+        for step in bundle.rows(STEPS):
+            self._put(step)
 
     def headroom(self) -> dict[str, int]:
         return self._space.headroom()
@@ -159,22 +178,18 @@ class Steps(Part):
         return None
 
     def _free_space(self, occurrence: ProgressKey, growth: int) -> Rejected | None:
-        """Evict the steps of ended occurrences until ``growth`` bytes fit. Return a rejection if they do not."""
+        """Return a rejection unless ``growth`` bytes fit, in place of the steps of the history."""
         tenant, job, _, _ = occurrence
-        if refusal := self._space.check_job(tenant, job, growth):
+        refusal = self._space.check_job(tenant, job, growth)
+        if refusal or self._context.has(Feature.SEALED_ROWS):  # The history is sealed afterwards.
             return refusal
         while other := self._space.next_to_evict(tenant, growth):
             self._evict(other)
         return self._space.bytes.refusal(tenant, growth)
 
-    def since(self, first: StoredStep) -> list[StoredStep]:
-        """Return a step and those that were saved after it, which include the steps that enclose it."""
-        steps = self.of(first.occurrence).values()
-        return [each for each in steps if (each.ended_ms, each.position) >= (first.ended_ms, first.position)]
-
     def drop_since(self, first: StoredStep) -> int:
         """Remove a step and the later ones, so that they run again. Return their number."""
-        steps = self.since(first)
+        steps = list_since(self.of(first.occurrence).values(), first)
         self._require_effects_after(first)
         self._remove(steps)
         return len(steps)
@@ -199,7 +214,7 @@ class Steps(Part):
 
     def set_need(self, occurrence: ProgressKey, need: Need) -> None:
         """Set how much an occurrence that has steps needs them. Until this is called, it counts as unfinished."""
-        size = sum(map(_size, self._rows_of(occurrence)))
+        size = self.size_of(occurrence)
         self._space.remove(occurrence, size)
         self._space.add(occurrence, need, size)
 
@@ -214,7 +229,7 @@ class Steps(Part):
 
     def forget(self, occurrence: ProgressKey) -> None:
         """Remove all steps and pages of an occurrence that has some."""
-        self._space.remove(occurrence, sum(map(_size, self._rows_of(occurrence))))
+        self._space.remove(occurrence, self.size_of(occurrence))
         self._table.pop(occurrence, None)
         self._journals.pop(occurrence, None)
 
@@ -270,6 +285,11 @@ class Steps(Part):
 
     def _table_for(self, step: StoredStep) -> dict[ProgressKey, dict[str, StoredStep]]:
         return self._journals if step.page else self._table
+
+
+def list_since(steps: Iterable[StoredStep], first: StoredStep) -> list[StoredStep]:
+    """Return a step and those that were saved after it, which include the steps that enclose it."""
+    return [each for each in steps if (each.ended_ms, each.position) >= (first.ended_ms, first.position)]
 
 
 def _is_still_lost(earlier: Loss, run: str) -> bool:

@@ -41,6 +41,7 @@ class Rank(IntEnum):
     FAMILY_ALERT = 24
     LEDGER_LINE = 25
     SEALING = 26
+    SEALED_KEYS = 27
 
 
 class _Kind(NamedTuple):

@@ -60,6 +60,7 @@ APPLY_JOBS_MAX = 1_000
 SETTLEMENTS_MAX = 2_000
 # The most due times of one job in one scheduling decision (``Settlement``). The leader's next decision covers the rest.
 DUE_MAX = 1_000
+SHORTENED_MAX = 20
 BACKFILL_MAX = 1_000
 SERVED_JOBS_MAX = 1_000
 SLOTS_MAX = 1_000

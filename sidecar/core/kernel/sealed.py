@@ -9,6 +9,7 @@ so a stored key can never look new.
 
 from __future__ import annotations
 
+from bisect import bisect_left, insort
 from collections import deque
 from collections.abc import Iterable
 from itertools import islice
@@ -36,12 +37,22 @@ class Change(msgspec.Struct, frozen=True, array_like=True, gc=False):
     checksum: int
 
 
+class Batch:
+    """The last row of each key in one write. Only the views that were opened before it keep it (sealed_view.py)."""
+
+    def __init__(self) -> None:
+        self.rows: dict[bytes, Row] = {}
+        self.following: Batch | None = None  # set once it is written
+
+
 class SealedRows:
     def __init__(self, serial: int, unwritten: list[Change]) -> None:
         self.written = self.serial = serial - len(unwritten)
         self.unwritten: deque[Change] = deque()
         self.unwritten_bytes = 0
         self.latest: dict[bytes, Row] = {}  # each key's last unwritten row
+        self.latest_keys: list[bytes] = []  # sorted
+        self.next_batch = Batch()
         self._fetched: dict[bytes, Row | None] = {}  # as of ``written``, oldest first
         self._fetched_bytes = 0
         self._wanted: dict[bytes, None] = {}
@@ -54,6 +65,8 @@ class SealedRows:
         self.serial = change.row.serial
         self.unwritten.append(change)
         self.unwritten_bytes += _size_of(change.row)
+        if change.key not in self.latest:
+            insort(self.latest_keys, change.key)
         self.latest[change.key] = change.row
 
     def is_known(self, key: bytes) -> bool:
@@ -101,6 +114,11 @@ class SealedRows:
         self._fetched_bytes += _size_of(row) - _size_of(self._fetched.pop(key, None))
         self._fetched[key] = row
 
+    def note_absent(self, key: bytes) -> None:
+        """Note that a key has no row, because what it stands for was in memory until now, and so was not fetched."""
+        if self.written:
+            self.remember(key, None)
+
     def trim(self) -> None:
         """Drop the older half of the fetched rows if there are too many. Call this after the applies' responses."""
         if len(self._fetched) > FETCHED_MAX or self._fetched_bytes > FETCHED_BYTES_MAX:
@@ -123,12 +141,15 @@ class SealedRows:
 
     def note_written(self, serial: int) -> None:
         """Free the rows up to ``serial``, which are durable in the database."""
+        batch = self.next_batch
+        batch.following = self.next_batch = Batch()
         while self.written < serial:
             change = self.unwritten.popleft()
             self.written = change.row.serial
             self.unwritten_bytes -= _size_of(change.row)
             if self.latest[change.key] is change.row:
-                del self.latest[change.key]
+                del self.latest[change.key], self.latest_keys[bisect_left(self.latest_keys, change.key)]
+            batch.rows[change.key] = change.row
             self.remember(change.key, change.row)  # A response may be about to read it.
 
 

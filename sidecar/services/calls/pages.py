@@ -35,6 +35,7 @@ SCAN_MAX = 5_000
 SCAN_STEP = 500
 # A page also ends once this much stored data has been parsed for its items.
 PARSED_BYTES_MAX = 1024 * 1024
+READ_BYTES_MAX = 8 << 20  # from the disk
 
 
 class _Token(msgspec.Struct, array_like=True):
@@ -57,6 +58,13 @@ class Page:
         self.after = decode_page_token(token, scope) if token else ""
         if self.after and form and not re.fullmatch(form, self.after, re.ASCII | re.DOTALL):
             raise invalid_token(token)
+        self._first_after = self.after
+        self.restart(lambda: 0)
+
+    def restart(self, count_read_bytes: Callable[[], int]) -> None:
+        """Empty the page. A read that may need sealed work calls this first, because it may run several times."""
+        self.after = self._first_after
+        self._count_read_bytes = count_read_bytes
         self._bytes = 0
         self._parsed_bytes = 0
         self._count = 0
@@ -94,6 +102,8 @@ class Page:
             if not wanted(row):
                 self.after = name_of(row)  # The next page need not scan this row again.
                 continue
+            if items and self._count_read_bytes() >= READ_BYTES_MAX:
+                return items
             item = convert(row)
             if not self.take(name_of(row), item):
                 return items

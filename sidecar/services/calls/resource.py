@@ -21,7 +21,7 @@ from sidecar.services.calls.access.audit_log import object_of, with_audit_log
 from sidecar.services.calls.caller import Answer, Caller, build_or_error
 from sidecar.services.calls.errors import Problem, error_from_outcome, problem
 from sidecar.services.calls.notices import EventDispatcher
-from sidecar.services.calls.reads import Reads
+from sidecar.services.calls.reads import UNREADABLE, Reads, is_listing
 from sidecar.services.node_runtime import NodeRuntime
 
 T = TypeVar("T")
@@ -66,10 +66,17 @@ class Resource:
             if isinstance(outcome, Rejected):
                 # The session may be repeating a change that has already succeeded (repeats.py).
                 outcome = self._notices.ends.find_original_result(command) or outcome
-            _answer_with(answer, build_response, outcome)
+            self.answer_with(caller, answer, build_response, outcome)
 
         done = with_audit_log(by, command, on_outcome)
         self._proposer.submit(command, done, timeout_ms=max(1, caller.timeout_ms), key=key, by=by)
+
+    def answer_with(self, caller: Caller, answer: Answer, build_response: BuildResponse, outcome: Outcome) -> None:
+        """Turn a proposal's outcome into a response or an error, and pass that to ``answer``."""
+        if isinstance(outcome, (Rejected, Failed)):
+            answer(error_from_outcome(outcome))
+        else:
+            self._reads.with_sealed(caller, partial(build_response, outcome), answer)
 
     def _author(self, command: Command, caller: Caller) -> Author | None:
         """Return the author for the audit log.
@@ -87,9 +94,10 @@ class Resource:
         """Read with the consistency that the request specifies. The default is linearizable."""
         linearizable = is_linearizable(request)
 
-        def respond() -> None:
-            answer(produce(self._reads.info(linearizable=linearizable)))
+        def build() -> Message:
+            return produce(self._reads.info(linearizable=linearizable))
 
+        respond = partial(self._reads.with_sealed, caller, build, answer, is_listing=is_listing(caller))
         self._reads.read(caller, respond, answer, linearizable=linearizable)
 
     def _read_sealed(
@@ -112,7 +120,7 @@ class Resource:
 
             def on_found(found: Found | None) -> None:
                 if found is None:
-                    answer(problem(Problem.READ_NOT_CONFIRMED, "this node could not read its stored keys in time"))
+                    answer(problem(Problem.READ_NOT_CONFIRMED, UNREADABLE))
                 else:
                     self._reads.read(caller, partial(respond, found), answer, linearizable=False)  # It needs a turn.
 
@@ -148,13 +156,12 @@ def revision_response(response: Callable[..., Message]) -> BuildResponse:
 
 
 def respond_to_outcome(answer: Answer, build_response: BuildResponse) -> Callable[[Outcome], None]:
-    """Return a callback that turns a proposal's outcome into a response or an error and passes it to ``answer``."""
-    return partial(_answer_with, answer, build_response)
+    """Return a callback like ``Resource.answer_with``, for a response that needs no sealed work."""
 
+    def respond(outcome: Outcome) -> None:
+        if isinstance(outcome, (Rejected, Failed)):
+            answer(error_from_outcome(outcome))
+        else:
+            answer(build_or_error(build_response, outcome))
 
-def _answer_with(answer: Answer, build_response: BuildResponse, outcome: Outcome) -> None:
-    answer(
-        error_from_outcome(outcome)
-        if isinstance(outcome, (Rejected, Failed))
-        else build_or_error(build_response, outcome)
-    )
+    return respond

@@ -202,9 +202,9 @@ class HealthCheck:
         """
         if not (job.failed or job.missed or job.unknown):
             return FailedTriggers()
-        found = [self._machine.undone_triggers(job, state) for state in _BAD_STATES]
-        examples = sorted((row for _, rows in found for row in rows), key=lambda row: row.ended_wall_ms, reverse=True)
-        return FailedTriggers(sum(count for count, _ in found), tuple(examples))
+        found = (row for state in _BAD_STATES for row in self._machine.undone_triggers(job, state))
+        examples = tuple(sorted(found, key=lambda row: row.ended_wall_ms, reverse=True))
+        return FailedTriggers(sum(self._machine.count_undone_triggers(job, each) for each in _BAD_STATES), examples)
 
     def _check_budget_left(self, job: Job, waiting: Occurrence | None) -> JobHealth | None:
         """Report an exhausted budget if it blocks a queued occurrence, or stays exhausted until the next due time."""
@@ -243,7 +243,7 @@ class HealthCheck:
         if blocked is not None:
             return blocked._replace(condition=_LATE, since_ms=by_ms) if is_overdue else blocked
         if is_overdue:
-            newest = next(self._machine.recent_occurrences(job.tenant, job.name, 1), None)
+            newest = next(self._machine.recent_occurrences(job.tenant, job.name, 1, step=1), None)
             # The job has met its expectation through ``met_ms``, so only a later occurrence can be the overdue one.
             about = newest if newest is not None and newest.due_ms > job.met_ms else None
             return JobHealth(job, _LATE, JobCause.JOB_CAUSE_OVERDUE, about, since_ms=by_ms)
@@ -290,7 +290,7 @@ class HealthCheck:
 
     def _list_finished(self, job: Job) -> Iterator[Occurrence]:
         """Yield a job's recent finished occurrences, newest first, except for held and neutral ones."""
-        rows = self._machine.recent_occurrences(job.tenant, job.name, RECENT_SCAN_MAX + PASSED_OVER_MAX)
+        rows = self._machine.recent_since_success(job.tenant, job.name, RECENT_SCAN_MAX + PASSED_OVER_MAX)
         relevant = (row for row in rows if not row.held and row.state not in _NEUTRAL_STATES)
         newest = islice(filterfalse(self._machine.is_rejected, relevant), RECENT_SCAN_MAX)
         return (row for row in newest if row.state in ENDED)

@@ -62,7 +62,7 @@ def _list_later(machine: Machine, row: Occurrence) -> list[tuple[Record, Effect]
     own_count, _ = machine.effect_counts(row)
     limit = RECORDS_READ_MAX + own_count
     found = []
-    for record in machine.live_records(row.tenant, prefix, after=f"{prefix}{row.due_ms}", limit=limit):
+    for record in machine.list_records(row.tenant, prefix, after=f"{prefix}{row.due_ms}", limit=limit):
         effect = record.effect
         if effect is None:
             continue

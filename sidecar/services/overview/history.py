@@ -7,20 +7,21 @@ from __future__ import annotations
 
 from collections import Counter, deque
 from collections.abc import Iterable, Iterator, Sequence
+from itertools import islice, takewhile
 from math import ceil
 from typing import NamedTuple
 
 from tenure.v1 import overview_pb2
 
+from sidecar.core.history_reads import Listed
 from sidecar.core.jobs.jobs import Job
-from sidecar.core.jobs.occurrence_rows import Occurrence, OccurrenceState
+from sidecar.core.jobs.occurrence_rows import OccurrenceState
 from sidecar.core.kernel.events import Event, Kind
 from sidecar.core.machine import Machine
 from sidecar.services.runtime import Runtime
 
 EVERY_MS = 5 * 60_000
 BUCKETS = 36
-SCAN_STEP = 40
 SCAN_MAX = 1_000
 MINUTE_MS = 60_000
 HOUR_MS = 3_600_000
@@ -47,22 +48,28 @@ class OccurrenceCounts:
         self._by_job: dict[tuple[str, str], tuple[Job | None, Counts]] = {}
         self._by_tenant: dict[str, Counts] = {}
 
-    def update_job(self, job: Job, from_bucket: int) -> None:
-        """Recount a job's occurrences if the job has changed."""
-        key = (job.tenant, job.name)
-        counted_job, old_counts = self._by_job.get(key, (None, Counts()))
+    def count_job(self, job: Job, from_bucket: int) -> Counts:
+        """Count a job's occurrences, unless the job is unchanged since ``update_job``."""
+        counted_job, counts = self._by_job.get((job.tenant, job.name), (None, Counts()))
         if counted_job is job:  # Rows are immutable, so each change makes a new object.
-            return
+            return counts
         counts = Counts()
-        for row in self._walk_since(job, from_bucket):
+        since_ms = from_bucket * EVERY_MS
+        rows = islice(self._machine.walk_listed(job.tenant, job.name, since_ms=since_ms, step=SCAN_MAX), SCAN_MAX)
+        for row in takewhile(lambda row: row.due_ms >= since_ms, rows):
             for bucket, count in _spread(row, from_bucket):
                 counts[bucket, _KINDS.get(shown_state(self._machine, row), "open")] += count
                 if row.held:
                     counts[bucket, "held"] += count
+        return counts
 
-        total = self._by_tenant.setdefault(job.tenant, Counts())
-        total.subtract(old_counts)
-        total.update(counts)
+    def update_job(self, job: Job, counts: Counts) -> None:
+        key = (job.tenant, job.name)
+        _, old_counts = self._by_job.get(key, (None, Counts()))
+        if counts is not old_counts:
+            total = self._by_tenant.setdefault(job.tenant, Counts())
+            total.subtract(old_counts)
+            total.update(counts)
         # A sweep trims the history without changing the job, so these counts must be taken again.
         self._by_job[key] = (None if self._machine.has_sweep(*key) else job, counts)
 
@@ -84,21 +91,8 @@ class OccurrenceCounts:
         lists = {kind: [total[at, kind] for at in buckets] for kind in {*_KINDS.values(), "open", "held"}}
         return overview_pb2.Lately(from_wall_ms=from_bucket * EVERY_MS, every_ms=EVERY_MS, **lists)
 
-    def _walk_since(self, job: Job, from_bucket: int) -> Iterator[Occurrence]:
-        """Yield up to SCAN_MAX of a job's occurrences, newest first, back to the time bucket ``from_bucket``."""
-        before: tuple[int, int] | None = None
-        for _ in range(0, SCAN_MAX, SCAN_STEP):
-            rows = self._machine.occurrences(job.tenant, job.name, before, SCAN_STEP)
-            for row in rows:
-                if row.due_ms < from_bucket * EVERY_MS:
-                    return
-                yield row
-            if len(rows) < SCAN_STEP:
-                return
-            before = (rows[-1].due_ms, rows[-1].sequence)
 
-
-def shown_state(machine: Machine, row: Occurrence) -> OccurrenceState:
+def shown_state(machine: Machine, row: Listed) -> OccurrenceState:
     """Return the state for a summary, in which a rejected call counts as skipped, as a rejected run does."""
     return OccurrenceState.SKIPPED if machine.is_rejected(row) else row.state
 
@@ -108,7 +102,7 @@ def first_bucket(wall_ms: int) -> int:
     return wall_ms // EVERY_MS - BUCKETS + 1
 
 
-def _spread(row: Occurrence, from_bucket: int) -> Iterator[tuple[int, int]]:
+def _spread(row: Listed, from_bucket: int) -> Iterator[tuple[int, int]]:
     """Yield (time bucket, count) pairs for an occurrence row.
 
     One row can stand for several consecutive missed occurrences. They are assumed to be evenly spaced.

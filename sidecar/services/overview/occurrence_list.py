@@ -10,13 +10,14 @@ from google.protobuf.message import Message
 from tenure.v1 import job_pb2, lease_pb2
 
 from sidecar.core.coordination.record_rows import Record
-from sidecar.core.jobs.occurrence_rows import Occurrence, OccurrenceKey, OccurrenceState, row_key
+from sidecar.core.history_reads import STEP, Listed
+from sidecar.core.jobs.occurrence_rows import OccurrenceKey, OccurrenceState, row_key
 from sidecar.core.kernel import field_bounds
 from sidecar.core.machine import Machine
 from sidecar.services.calls import fields as check
 from sidecar.services.calls.all_tenants import list_across_tenants
 from sidecar.services.calls.caller import Answer, Caller, allows_empty_tenant
-from sidecar.services.calls.pages import Page
+from sidecar.services.calls.pages import SIZE_DEFAULT, Page
 from sidecar.services.diagnoses.doubts import DoubtKind, kind_of
 from sidecar.services.diagnoses.remembered_keys import describe_key
 from sidecar.services.machine_resource import MachineResource
@@ -52,7 +53,9 @@ class OccurrenceLists(MachineResource):
             most=LISTED_MAX,
         )
 
-        def convert(row: Occurrence) -> job_pb2.Occurrence:
+        def convert(listed: Listed) -> job_pb2.Occurrence:
+            if (row := self._machine.get_whole(listed)) is None:
+                return job_pb2.Occurrence()  # The read runs again.
             occurrence = self._views.occurrence(row, listed=True, with_excerpt=not caller.is_viewer)
             if not caller.is_viewer:
                 page.count_parsed(row.payload)
@@ -61,6 +64,7 @@ class OccurrenceLists(MachineResource):
             return occurrence
 
         def produce(info: lease_pb2.ReadInfo) -> Message:
+            page.restart(lambda: self._machine.read_bytes)
             tenants = [caller.tenant] if caller.tenant else sorted(caller.tenants)
             query.look_up_key(tenants)
             remembered = [] if page.after else query.list_remembered()
@@ -91,9 +95,11 @@ class _Query:
         self._key_hash = hash_trigger_key(key) if key else ""
         # Keys are hidden from viewers, who could otherwise guess one word by word.
         self._words = b"" if caller.is_viewer else hash_words(key)
+        self._wants_whole_key = bool(self._key_hash) and not self._words
         self._doubt = _read_doubt(request.doubt) if request.HasField("doubt") else None
         self._held_only = request.held_only or self._doubt is not None
         self._by_time = request.newest_first
+        self._step = (request.page_size or SIZE_DEFAULT) + 2  # A page may start with the last row of the one before.
         self._notable = request.omit_plain_successes or self._state not in (None, OccurrenceState.SUCCEEDED)
         self._keys: dict[tuple[str, str], Record] = {}  # the records of the whole key, by tenant and job
         # Unused filters are left out, so that nodes of the previous release accept the same page tokens.
@@ -109,10 +115,11 @@ class _Query:
         """Find the jobs that remember the whole key, including those that have no occurrence left."""
         if not self._key_hash:
             return
+        self._keys.clear()
         jobs = [(each, self._job) for each in tenants] if self._job else self._machine.jobs_with_trigger_keys()
         for tenant, job in jobs:
             if tenant in tenants and job.startswith(self._prefix):
-                record = self._machine.live_record(tenant, trigger_record_key(job, self._key_hash))
+                record = self._machine.record(tenant, trigger_record_key(job, self._key_hash))
                 if record is not None and record.triggered is not None:
                     self._keys[tenant, job] = record
 
@@ -130,7 +137,9 @@ class _Query:
         # An end that was not recorded may be any.
         return end is None or (self._state in (None, end.state) and end.wall_ms >= self._since_ms)
 
-    def matches(self, row: Occurrence) -> bool:
+    def matches(self, row: Listed) -> bool:
+        if not row.job.startswith(self._prefix):
+            return False
         if self._state not in (None, row.state) or row.ended_wall_ms < self._since_ms:
             return False
         if (self._held_only and not row.held) or (self._notable and row.is_plain_success):
@@ -139,20 +148,20 @@ class _Query:
             return False
         return self._doubt is None or bool(self.find_doubts(row))
 
-    def _matches_trigger_key(self, row: Occurrence) -> bool:
+    def _matches_trigger_key(self, row: Listed) -> bool:
         """Return whether the row's trigger key contains the searched words, or equals the whole searched key."""
         return self._words in row.key_words or row_key(row) == self._find_by_whole_key(row.tenant, row.job)
 
-    def find_doubts(self, row: Occurrence) -> list[Record]:
+    def find_doubts(self, row: Listed) -> list[Record]:
         """Return the row's effects in doubt of the requested kind. Only lists of held occurrences include any."""
         doubts = self._machine.doubts_of(row) if self._held_only else ()
         return [each for each in doubts if self._doubt in (None, kind_of(each))]
 
-    def position_of(self, row: Occurrence) -> str:
+    def position_of(self, row: Listed) -> str:
         name = f"{row.tenant}/{row.job}" if self._by_time else row.job
         return f"{row.due_ms}/{row.sequence}/{name}"
 
-    def walk_by_job(self, tenant: str, after: str) -> Iterator[Occurrence]:
+    def walk_by_job(self, tenant: str, after: str) -> Iterator[Listed]:
         """Yield the occurrences after a page position, ordered by job name and then newest first."""
         reached, before = _parse_position(after)
         names: Iterable[str] = [self._job] if self._job else chain([reached], self._list_jobs(tenant, reached))
@@ -160,13 +169,20 @@ class _Query:
             is_partly_listed = name == reached
             yield from self._walk(tenant, name, before if is_partly_listed else None)
 
-    def walk_by_time(self, tenants: Sequence[str], after: str) -> Iterator[Occurrence]:
+    def walk_by_time(self, tenants: Sequence[str], after: str) -> Iterator[Listed]:
         """Yield the occurrences after a page position, newest first. Ties are ordered by tenant and job."""
         reached, before = _parse_position(after)
         last_job = tuple(reached.split("/", 1))  # the tenant and job of the previous page's last item
-        walks = []
+        walks: list[Iterator[Listed]] = []
         for tenant in tenants:
             names = [self._job] if self._job else self._list_jobs(tenant, "")
+            # One walk has the sealed occurrences of all jobs, because one for each job would need as many reads.
+            is_merged = not (self._job or self._held_only or self._wants_whole_key)
+            if is_merged:
+                sealed = self._machine.walk_sealed_of_tenant(tenant, before, self._step, notable=self._notable)
+                walks.append(
+                    row for row in sealed if (row.due_ms, row.sequence) != before or row_key(row)[:2] > last_job
+                )
             for name in names:
                 bound = before
                 if before is not None and (tenant, name) > last_job:
@@ -174,17 +190,22 @@ class _Query:
                     # is exclusive, so move it by one.
                     due_ms, sequence = before
                     bound = (due_ms, sequence + 1)
-                walks.append(self._walk(tenant, name, bound))
-        return iter(heapq.merge(*walks, key=lambda row: (-row.due_ms, -row.sequence)))
+                if is_merged:
+                    walks.append(self._machine.walk_live(tenant, name, bound, notable=self._notable))
+                else:
+                    walks.append(self._walk(tenant, name, bound))
+        return iter(heapq.merge(*walks, key=lambda row: (-row.due_ms, -row.sequence, row.tenant, row.job)))
 
     def _list_jobs(self, tenant: str, after: str) -> Iterator[str]:
         return self._machine.jobs_with_history(tenant, self._prefix, after, held=self._held_only)
 
-    def _walk(self, tenant: str, job: str, before: tuple[int, int] | None) -> Iterator[Occurrence]:
+    def _walk(self, tenant: str, job: str, before: tuple[int, int] | None) -> Iterator[Listed]:
         """Return a job's occurrences before a position. In a search for a whole trigger key, return only its match."""
-        wants_whole_key = self._key_hash and not self._words
-        if not wants_whole_key:
-            return self._machine.walk_occurrences(tenant, job, before, held=self._held_only, notable=self._notable)
+        if not self._wants_whole_key:
+            step = self._step if self._job else STEP
+            return self._machine.walk_listed(
+                tenant, job, before, held=self._held_only, notable=self._notable, step=step
+            )
         triggered = self._find_by_whole_key(tenant, job)
         row = self._machine.occurrence(*triggered) if triggered else None
         if row is None:

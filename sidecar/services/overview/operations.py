@@ -13,21 +13,23 @@ import asyncio
 import heapq
 import sys
 from collections import Counter, defaultdict
-from collections.abc import Generator, Iterable, Iterator
+from collections.abc import Callable, Generator, Iterable, Iterator
 from dataclasses import dataclass, field
 from functools import cached_property, partial
 from itertools import chain, islice
 from typing import NamedTuple
 
-from tenure.v1 import job_pb2, lease_pb2, overview_pb2, switch_pb2
+from tenure.v1 import approval_pb2, job_pb2, lease_pb2, overview_pb2, switch_pb2
 from tenure.v1.overview_pb2 import JobCause, JobCondition
 
 from sidecar.core.commands import SwitchMode
 from sidecar.core.extensions.access.audit import AuditEntry
 from sidecar.core.extensions.budgets.budgets import Budget
+from sidecar.core.jobs.jobs import Job
 from sidecar.core.jobs.occurrence_rows import ENDED, Occurrence, OccurrenceState
 from sidecar.core.jobs.specification import Delivery
 from sidecar.core.kernel.ordering import Key
+from sidecar.core.kernel.sealed import NotFetched
 from sidecar.services.calls import fields as check
 from sidecar.services.calls.caller import Caller, allows_empty_tenant
 from sidecar.services.calls.lanes import Lane, lane_of
@@ -49,7 +51,7 @@ from sidecar.services.overview.attention import count_problems, list_attention
 from sidecar.services.overview.changes import list_changes
 from sidecar.services.overview.elections import walk_examples, walk_led, walk_notable
 from sidecar.services.overview.groups import Group, group_by_cause, most_important
-from sidecar.services.overview.history import AgentHistory, OccurrenceCounts, first_bucket, shown_state
+from sidecar.services.overview.history import AgentHistory, Counts, OccurrenceCounts, first_bucket, shown_state
 from sidecar.services.overview.nodes import Nodes
 from sidecar.services.overview.writes import find_changed_jobs, last_entry, list_writes
 from sidecar.services.translate import approval_views, budget_views, job_specs
@@ -66,6 +68,7 @@ from sidecar.text.warnings import is_problem, list_warnings
 SCAN_INTERVAL_S = 1.0
 # After a scan, wait at least this many times as long as the scan took. This bounds the share of CPU time for scans.
 SCAN_PAUSE_FACTOR = 10
+SCAN_READ_MS = 10_000  # for one job's sealed work
 JOBS_STEP = 200
 SUMMARIES_STEP = 50
 HOLDS_STEP = 500
@@ -103,6 +106,15 @@ class _Scan:
     @cached_property
     def search_texts(self) -> dict[str, str]:
         return {health.job.name: _search_text(health) for health in self.jobs}
+
+
+@dataclass
+class _Assessed:
+    """The result of assessing one job."""
+
+    holds: list[JobHealth]
+    found: list[JobHealth] = field(default_factory=list)
+    counted: tuple[Job, Counts] | None = None
 
 
 @dataclass
@@ -144,7 +156,7 @@ class Overviews(MachineResource):
         check.text(request.group_id, "group_id", SEARCH_BYTES_MAX)
         await self._reads.catch_up(caller.timeout_ms)
         arrived_s = self._runtime.clock.monotonic_s()
-        await self._refresh()
+        await self._refresh(caller)
         # A response depends on the request and on the tenants and access tokens that the caller may see.
         of_tokens = warn_of_tokens(self._machine.tokens(), caller.peer, self._runtime.clock.wall_ms())
         visible = (caller.peer.access.tenant, *caller.tenants, *of_tokens)
@@ -166,7 +178,7 @@ class Overviews(MachineResource):
 
     # ---- scanning ----------------------------------------------------------------------------------------------------
 
-    async def _refresh(self) -> None:
+    async def _refresh(self, caller: Caller) -> None:
         """Bring the scan up to date. Concurrent callers share the work, and one that leaves does not cancel it."""
         if self._scan_task is not None and list_writes(self._machine, self._last_entry):
             await asyncio.shield(self._scan_task)  # It may have passed the jobs that these writes have changed.
@@ -176,14 +188,14 @@ class Overviews(MachineResource):
             self._last_entry = last_entry(self._machine)
             if not is_due and not writes:
                 return
-            self._scan_task = asyncio.create_task(self._scan(writes))
+            self._scan_task = asyncio.create_task(self._scan(writes, caller.within(SCAN_READ_MS)))
             self._scan_task.add_done_callback(self._on_scan_done)
         await asyncio.shield(self._scan_task)
 
     def _on_scan_done(self, _: asyncio.Task[None]) -> None:
         self._scan_task = None
 
-    async def _scan(self, writes: list[AuditEntry]) -> None:
+    async def _scan(self, writes: list[AuditEntry], caller: Caller) -> None:
         """Scan what ``writes`` have changed, or else everything, and publish the results together.
 
         The longer a scan of everything takes, the later the next one is.
@@ -198,7 +210,10 @@ class Overviews(MachineResource):
             own = [row for row in writes if row.tenant in (FLEET, tenant)]
             scan = scans[tenant] = _Scan(old.found, old.jobs, old.groups, old.held)
             names = find_changed_jobs(self._machine, own, old.found) if writes else None
-            for _ in chain(self._scan_jobs(tenant, scan, names, from_bucket), self._scan_budgets(tenant, scan, old)):
+            for read in chain(self._scan_jobs(tenant, scan, names, from_bucket), self._scan_budgets(tenant, scan, old)):
+                if read is not None:
+                    await self._reads.read_sealed(caller, read)
+                    continue
                 took_s += clock.monotonic_s() - began_s
                 await asyncio.sleep(0)
                 began_s = clock.monotonic_s()
@@ -211,8 +226,13 @@ class Overviews(MachineResource):
         if not writes:
             self._good_until_s = clock.monotonic_s() + max(SCAN_INTERVAL_S, took_s * SCAN_PAUSE_FACTOR)
 
-    def _scan_jobs(self, tenant: str, scan: _Scan, names: set[str] | None, from_bucket: int) -> Iterator[None]:
-        """Replace the entries of these jobs, or of all. Yield after each batch, so that the event loop can run."""
+    def _scan_jobs(
+        self, tenant: str, scan: _Scan, names: set[str] | None, from_bucket: int
+    ) -> Iterator[Callable[[], None] | None]:
+        """Replace the entries of these jobs, or of all.
+
+        Yield each read that needs the disk, and None after each batch, so that the event loop can run.
+        """
         held = set(self._machine.jobs_with_history(tenant, "", "", held=True))
         if names is None:
             names = {*scan.found, *held, *(job.name for job in self._machine.jobs(tenant, "", "", sys.maxsize))}
@@ -224,22 +244,30 @@ class Overviews(MachineResource):
         work = 0
         for name in sorted(names):
             scan.held.pop(name, None)
-            found = (yield from self._scan_holds(tenant, name, scan)) if name in held else []
-            if job := self._machine.job(tenant, name):
-                found = self._health_check.assess(job, found)
-                self._occurrence_counts.update_job(job, from_bucket)
-            if found:
-                scan.found[name] = found
+            assessed = _Assessed((yield from self._scan_holds(tenant, name, scan)) if name in held else [])
+            try:
+                self._assess(tenant, name, from_bucket, assessed)
+            except NotFetched:
+                yield partial(self._assess, tenant, name, from_bucket, assessed)
+            if assessed.counted is not None:
+                self._occurrence_counts.update_job(*assessed.counted)
+            if assessed.found:
+                scan.found[name] = assessed.found
             else:
                 scan.found.pop(name, None)
             work += 1 + scan.held.get(name, 0)
             if work >= JOBS_STEP or self._machine.has_sweep(tenant, name):  # A sweep can take as long as a batch.
                 work = 0
-                yield
+                yield None
         # The first entry stands for the job as a whole. A deleted job's stand-in has revision 0.
         scan.jobs = [health for name in sorted(scan.found) if (health := scan.found[name][0]).job.revision]
         if _list_problems(scan.found, names) != before:
             scan.groups = yield from group_by_cause(_list_problems(scan.found, scan.found))
+
+    def _assess(self, tenant: str, name: str, from_bucket: int, into: _Assessed) -> None:
+        job = self._machine.job(tenant, name)
+        into.counted = None if job is None else (job, self._occurrence_counts.count_job(job, from_bucket))
+        into.found = into.holds if job is None else self._health_check.assess(job, into.holds)
 
     def _scan_holds(self, tenant: str, name: str, scan: _Scan) -> Generator[None, None, list[JobHealth]]:
         """Return a job's held problems, and count its holds in ``scan``. Yield after each HOLDS_STEP of them."""
@@ -309,8 +337,11 @@ class Overviews(MachineResource):
     async def _summarize(self, jobs: list[JobHealth], caller: Caller) -> list[overview_pb2.JobSummary]:
         summaries: list[overview_pb2.JobSummary] = []
         async for batch in in_batches(jobs, SUMMARIES_STEP):
-            await self._reads.run_as_listing(caller, partial(summaries.extend, map(self._summary, batch)))
+            summaries += await self._reads.run_as_listing(caller, partial(self._list_summaries, batch))
         return summaries
+
+    def _list_summaries(self, jobs: Iterable[JobHealth]) -> list[overview_pb2.JobSummary]:
+        return [self._summary(health) for health in jobs]
 
     async def _build_totals(
         self, caller: Caller, tenants: list[str], scans: dict[str, _Scan]
@@ -326,8 +357,8 @@ class Overviews(MachineResource):
         shown_groups = []
         for group in most_important(groups):
             await asyncio.sleep(0)
-            place = describe_place(self._machine, group.members)
-            example = self._example(group.members[0])
+            place = await self._reads.read_sealed(caller, partial(describe_place, self._machine, group.members))
+            example = await self._reads.read_sealed(caller, partial(self._example, group.members[0]))
             shown_groups.append(group.message(example, place, lone_tenant=len(tenants) == 1))
         await asyncio.sleep(0)
 
@@ -347,8 +378,10 @@ class Overviews(MachineResource):
         budget_views.hide_targets(budgets)
         budget_views.add_shortages(budgets, (each.shortage for each in problems if each.shortage is not None))
         await asyncio.sleep(0)
-        first_approvals = islice(self._machine.approvals(tenants), SHOWN_MAX)
-        approvals = [approval_views.approval(self._machine, row, listed=True) for row in first_approvals]
+        approvals = await self._reads.read_sealed(caller, partial(self._list_approvals, tenants))
+        doubtful = await self._reads.read_sealed(
+            caller, partial(doubtful_successes.summarize, self._machine, tenants, self._views.now_ms())
+        )
         approvals_total = self._machine.count_approvals(tenants)
         await asyncio.sleep(0)
         all_limits = self._machine.shared_limits(tenant=None)
@@ -384,7 +417,7 @@ class Overviews(MachineResource):
             costliest=costliest,
             groups=shown_groups,
             attention=list_attention(problems, held, nodes, used_up, approvals_total, sick, elections),
-            doubtful_successes=doubtful_successes.summarize(self._machine, tenants, self._views.now_ms()),
+            doubtful_successes=doubtful,
             groups_total=len(groups),
             causes=_count_jobs_by_cause(problems),
             leaders=[self._leases.lease_message(key, 1) for key in leaders],
@@ -395,6 +428,10 @@ class Overviews(MachineResource):
         answer.verdict.problems = count_problems(answer.attention, groups, len(elections) + full_limits + len(sick))
         answer.verdict.warnings.extend(list_warnings(answer.status, nodes, answer.limits))
         return answer
+
+    def _list_approvals(self, tenants: list[str]) -> list[approval_pb2.Approval]:
+        first = islice(self._machine.approvals(tenants), SHOWN_MAX)
+        return [approval_views.approval(self._machine, row, listed=True) for row in first]
 
     def _list_leases(self, tenants: list[str], limit: int) -> list[lease_pb2.Lease]:
         """Return the leases that have a switch of their own, and then other notable ones."""
@@ -449,7 +486,7 @@ class Overviews(MachineResource):
         job = health.job
         about = health.about
         _, _, workers, free_slots = self._machine.job_counts(job.tenant, job.name)
-        newest = self._machine.recent_occurrences(job.tenant, job.name, RECENT_SCAN_MAX)
+        newest = self._machine.recent_listed(job.tenant, job.name, RECENT_SCAN_MAX, RECENT_MAX)
         recent = list(islice((row for row in newest if row.state in ENDED), RECENT_MAX))
         switch = self._machine.effective_switch(job.tenant, job.name)
         summary = overview_pb2.JobSummary(

@@ -71,9 +71,13 @@ def _warn_of_twin(machine: Machine, row: Occurrence) -> list[str]:
         return []
     # An effect's key starts with its occurrence's key. The rest is the same in every occurrence.
     suffix = own.effect.removeprefix(machine.idempotency_key(row))
-    for other in machine.occurrences(row.tenant, row.job, None, OCCURRENCES_COMPARED_MAX):
-        ended_before_this_one = 0 < other.ended_ms < row.created_ms
-        if progress_key(other) == progress_key(row) or ended_before_this_one:
+    for listed in machine.list_newest(row.tenant, row.job, OCCURRENCES_COMPARED_MAX):
+        ended_before_this_one = 0 < listed.ended_ms < row.created_ms
+        if (
+            progress_key(listed) == progress_key(row)
+            or ended_before_this_one
+            or not (other := machine.get_whole(listed))
+        ):
             continue
         effect = machine.idempotency_key(other) + suffix
         twins = (each for each in machine.actions_of(other) if each.effect == effect)

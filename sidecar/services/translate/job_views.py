@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from itertools import islice
+
 from tenure.v1 import job_pb2, switch_pb2
 
 from sidecar.core.commands import JobDefinition, SwitchMode
@@ -15,7 +17,7 @@ from sidecar.core.kernel.results import AppliedJob, JobChange
 from sidecar.scheduling import zones
 from sidecar.scheduling.expected import expected_ms
 from sidecar.scheduling.schedules import implied_anchor_ms
-from sidecar.services.diagnoses import history_warnings, limit_warnings, option_warnings, remembered_keys
+from sidecar.services.diagnoses import limit_warnings, option_warnings, remembered_keys
 from sidecar.services.diagnoses.caveats import describe_caveat, has_merged_effects
 from sidecar.services.diagnoses.clock_warnings import warn_of_clock
 from sidecar.services.diagnoses.schedule_warnings import warn_of_new_zone
@@ -100,7 +102,6 @@ class Views:
                 *budget_views.warnings(machine, row.tenant, row.name, row.spec),
                 *(() if listed else webhooks.job_warnings(self._runtime, row.tenant, row.name, row.spec)),
                 *webhooks.link_warnings(row, row.spec),
-                *history_warnings.warnings(machine, row.tenant, row.spec),
             ],
             last_success_wall_ms=row.last_success_ms,
             missed_total=row.missed,
@@ -118,8 +119,8 @@ class Views:
         )
 
     def _recent(self, row: Job) -> list[Occurrence]:
-        newest = self._machine.recent_occurrences(row.tenant, row.name, RECENT_SCAN_MAX)
-        return [occurrence for occurrence in newest if occurrence.state in ENDED][:RECENT_MAX]
+        newest = self._machine.recent_occurrences(row.tenant, row.name, RECENT_SCAN_MAX, RECENT_MAX)
+        return list(islice((occurrence for occurrence in newest if occurrence.state in ENDED), RECENT_MAX))
 
     def revision(self, row: JobRevision, *, with_payload: bool = True) -> job_pb2.JobRevision:
         return job_pb2.JobRevision(
@@ -159,7 +160,6 @@ class Views:
                 *webhooks.link_warnings(job, definition.spec),
                 *budget_views.warnings(self._machine, done.tenant, done.name, definition.spec),
                 *limit_warnings.warnings(self._machine, done.tenant, definition.spec),
-                *history_warnings.warnings(self._machine, done.tenant, definition.spec),
             ],
             schedule_text=job_specs.text_of(definition.spec),
         )
@@ -254,7 +254,7 @@ class Views:
         """Build a run's message. With ``listed``, omit the payload, the checkpoint and the decisions."""
         now_ms = self.now_ms()
         session = self._machine.session(row.session)
-        occurrence = self._machine.occurrence(row.tenant, row.job, row.due_ms, row.sequence)
+        occurrence = self._machine.occurrence_at_hand(row.tenant, row.job, row.due_ms, row.sequence)
         spec = self.spec_of(row.tenant, row.job, row.job_revision)
         payload = occurrence.fixed_payload if occurrence is not None else None
         if payload is None:

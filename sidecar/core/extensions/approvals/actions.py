@@ -18,7 +18,7 @@ Terms
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from itertools import islice
 
 import msgspec
@@ -29,6 +29,7 @@ from sidecar.core.extensions.approvals.action_rows import Action
 from sidecar.core.extensions.approvals.claims import Claims
 from sidecar.core.extensions.approvals.policies import within_ms_of
 from sidecar.core.extensions.notifications.webhooks import Notifications
+from sidecar.core.jobs.bundles import Bundle
 from sidecar.core.jobs.interfaces import JobListener
 from sidecar.core.jobs.jobs import Job, Jobs
 from sidecar.core.jobs.occurrence_rows import Occurrence, OccurrenceKey, OccurrenceState, progress_key, row_key
@@ -259,6 +260,15 @@ class Actions(JobListener):
 
     def on_occurrence_removed(self, key: OccurrenceKey) -> None:
         self._forget(list(self._table.get(key, {}).values()))
+
+    def take_out(self, rows: Sequence[Occurrence]) -> Saved:
+        actions = [action for row in rows for action in self.of(row)]
+        self._forget(actions)
+        return {ACTIONS: actions}
+
+    def put_back(self, bundle: Bundle) -> None:
+        for action in bundle.rows(ACTIONS):
+            self._put(action)
 
     def _put(self, action: Action) -> None:
         """Store an open request or a decision. A decision removes its request from the indexes of open requests."""

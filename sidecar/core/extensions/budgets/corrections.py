@@ -146,7 +146,7 @@ class Corrections(Part):
         """
         run = command.run
         facts = (("run", command.run),)
-        skips_extra = self._context.has(Feature.LONG_HISTORIES)
+        skips_extra = Feature.LONG_HISTORIES <= self._context.level < Feature.SEALED_ROWS
         for row in self._occurrences.without_extra(command.tenant) if skips_extra else self._occurrences.table.values():
             if row.tenant != command.tenant:
                 continue
@@ -223,6 +223,8 @@ class Corrections(Part):
         job = row.job_key
         occurrence = self._occurrences.table.get(row.occurrence)
         is_last = not any(each.reported for each in self._costs.ended_after(job, row.wall_ms))
+        if sealed := self._occurrences.sealed.get(job):  # Only the most expensive of its later runs may have a row.
+            is_last = is_last and sealed.last_success <= row.occurrence[2:]
         self._estimates.correct_total(job, row.reported, reported, is_last=is_last)
         succeeded = (
             occurrence is not None

@@ -5,6 +5,7 @@ Rules
     against ``job_bytes_max``.
   * The row then *retires*. A job keeps its most expensive retired rows of the last 32 days, which covers the longest
     window. So the cheap runs of a busy job cannot evict an expensive one.
+  * A row is sealed with its occurrence. A copy retires, so that the most expensive runs are found without the disk.
   * When there are too many retired rows in total, the tenant with the most loses its cheapest ones.
   * The latest runs with an unconfirmed cost are kept in a separate table, whatever happens to their occurrences.
 """
@@ -12,7 +13,7 @@ Rules
 from __future__ import annotations
 
 from collections import OrderedDict
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from itertools import chain, zip_longest
 from operator import attrgetter
 from typing import Annotated
@@ -23,8 +24,9 @@ from msgspec.structs import replace
 from sidecar.core.extensions.budgets.portions import Booked, Portion, corrected_portion
 from sidecar.core.extensions.budgets.specification import Window
 from sidecar.core.extensions.budgets.windows import DAY_MS
+from sidecar.core.jobs.bundles import Bundle
 from sidecar.core.jobs.interfaces import JobListener
-from sidecar.core.jobs.occurrence_rows import TIMELINE_MAX, Occurrence, OccurrenceKey
+from sidecar.core.jobs.occurrence_rows import TIMELINE_MAX, Occurrence, OccurrenceKey, row_key
 from sidecar.core.jobs.occurrences import Occurrences
 from sidecar.core.jobs.runs.rows import Run
 from sidecar.core.kernel.context import Context
@@ -206,6 +208,16 @@ class RunCosts(JobListener):
     def on_occurrence_removed(self, key: OccurrenceKey) -> None:
         for run in list(self._of_occurrence.get(key, ())):
             self._retire(self._remove(run))
+
+    def take_out(self, rows: Sequence[Occurrence]) -> Saved:
+        costs = [self.table[run] for row in rows for run in self._of_occurrence.get(row_key(row), ())]
+        for row in rows:
+            self.on_occurrence_removed(row_key(row))
+        return {RUN_COSTS: costs}
+
+    def put_back(self, bundle: Bundle) -> None:
+        for row in bundle.rows(RUN_COSTS):
+            self._insert(replace(self._remove(row.run), retired=False) if row.run in self.table else row)
 
     def _keep(self, row: RunCost) -> None:
         """Move a row into ``table``. Retire the rows whose runs no timeline shows any more."""

@@ -333,10 +333,14 @@ class Notifications(JobListener):
 
     def _is_all_given_up(self, key: Key) -> bool:
         """Return whether no failed trigger is left, and an operator has resolved the job's latest failure."""
-        if any(self._occurrences.by_job[key].undone.get(state) for state in _EVENT_OF_STATE):
+        if any(self._occurrences.count_undone(key, state) for state in _EVENT_OF_STATE):
             return False
         recent = islice(self._occurrences.walk(*key, None, held=False, notable=True), ORDINARY_ROWS)
-        return next((row.is_resolved for row in recent if row.state in _EVENT_OF_STATE and not row.held), False)
+        latest = next((row for row in recent if row.state in _EVENT_OF_STATE and not row.held), None)
+        sealed = self._occurrences.sealed.get(key)
+        if sealed is not None and (latest is None or sealed.last_failure > (latest.due_ms, latest.sequence)):
+            return sealed.is_last_failure_resolved
+        return latest is not None and latest.is_resolved
 
     def _on_success(self, key: Key, row: Occurrence) -> None:
         """End the job's alerts about failures. Report its recovery too, unless an occurrence is still held."""

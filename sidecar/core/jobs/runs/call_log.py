@@ -10,8 +10,11 @@ Rules
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+
 import msgspec
 
+from sidecar.core.jobs.bundles import Bundle
 from sidecar.core.jobs.interfaces import JobListener
 from sidecar.core.jobs.occurrence_rows import Occurrence, OccurrenceKey, OccurrenceState, row_key
 from sidecar.core.jobs.occurrences import Occurrences
@@ -75,6 +78,19 @@ class CallLog(JobListener):
     def of(self, key: OccurrenceKey) -> list[LoggedCall]:
         rows = self._table[key].rows if key in self._table else {}
         return [rows[place] for place in sorted(rows)]
+
+    def size_of(self, key: OccurrenceKey) -> int:
+        return self._table[key].size if key in self._table else 0
+
+    def take_out(self, rows: Sequence[Occurrence]) -> Saved:
+        calls = [call for row in rows for call in self.of(row_key(row))]
+        for row in rows:
+            self.on_occurrence_removed(row_key(row))
+        return {CALLS: calls}
+
+    def put_back(self, bundle: Bundle) -> None:
+        for row in bundle.rows(CALLS):
+            self._put(row.occurrence, row.attempt, row.call)
 
     def has_notice(self, key: OccurrenceKey, notice: int) -> bool:
         return key in self._table and any(row.call.notice == notice for row in self._table[key].rows.values())

@@ -11,13 +11,14 @@ Rules
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Iterator
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from itertools import takewhile
 
 import msgspec
 
 from sidecar.core.coordination.record_rows import TriggerEnd
 from sidecar.core.coordination.records import Records
+from sidecar.core.jobs.bundles import Bundle
 from sidecar.core.jobs.interfaces import JobListener
 from sidecar.core.jobs.occurrence_rows import Occurrence, OccurrenceKey, OccurrenceState, row_key
 from sidecar.core.jobs.runs.commands import Call, CallState, Notice
@@ -145,6 +146,12 @@ class DoubtfulSuccesses(JobListener):
 
     def on_occurrence_removed(self, key: OccurrenceKey) -> None:
         self._marks.pop(key, None)
+
+    def take_out(self, rows: Sequence[Occurrence]) -> Saved:
+        return {MARKS: [(key, self._marks.pop(key)) for key in map(row_key, rows) if key in self._marks]}
+
+    def put_back(self, bundle: Bundle) -> None:
+        self._marks.update(bundle.rows(MARKS))
 
     def on_jobs_erased(self, jobs: Collection[Key]) -> None:
         for tenant, job in jobs:

@@ -50,11 +50,12 @@ Terms
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from typing import Any
 
 from msgspec.structs import replace
 
-from sidecar.core.coordination.record_rows import RecordState
+from sidecar.core.coordination.record_rows import Record, RecordState
 from sidecar.core.coordination.records import Records
 from sidecar.core.coordination.sessions import Session, Sessions
 from sidecar.core.coordination.switches import Switch
@@ -67,6 +68,7 @@ from sidecar.core.jobs.occurrence_rows import (
     TIMELINE_TEXT_MAX,
     WAITING,
     Occurrence,
+    OccurrenceRef,
     OccurrenceState,
     Origin,
     backoff_ms,
@@ -175,7 +177,8 @@ class RunEnds(JobListener):
         reason = reasons.write(Why.AFTER_INTERRUPT, run.interrupt_cause) if run.interrupt_cause else ""
         result = command.result
         not_kept = command.not_kept
-        not_done = len(self.find_not_done(self._runs.occurrence_of(run)))
+        approved = start_checks(self._context).approved_effects(self._runs.occurrence_of(run))
+        not_done = len(self.find_not_done(run, self._records.effects(progress_key(run)), approved))
         resumable = not_done > 0 and self._context.has(Feature.RETRIED_SUCCESSES)
 
         if len(result) > OUTCOME.high:  # A small result is always stored.
@@ -194,12 +197,11 @@ class RunEnds(JobListener):
             row = replace(row, resumable=True, succeeded_token=run.token)
         return Done(revision=self._end_occurrence(run, row, OccurrenceState.SUCCEEDED, reason, result=result))
 
-    def find_not_done(self, row: Occurrence) -> dict[str, None]:
+    def find_not_done(self, row: OccurrenceRef, effects: Iterable[Record], approved: Iterable[str]) -> dict[str, None]:
         """Return the record keys of the effects that a success would leave undone."""
-        effects = self._records.effects(progress_key(row)) if self._context.has(Feature.RECORDED_PATHS) else ()
         # An approved effect counts as undone unless its record shows otherwise.
-        left = dict.fromkeys(start_checks(self._context).approved_effects(row))
-        for record in effects:
+        left = dict.fromkeys(approved)
+        for record in effects if self._context.has(Feature.RECORDED_PATHS) else ():
             assert record.effect is not None
             has_failed = record.state in (RecordState.RETRYABLE, RecordState.FAILED)
             # An effect that was held as a possible repeat of an earlier one was never tried. It is not added, because

@@ -44,6 +44,9 @@ class SpentEffects(JobListener):
     def next_deadline_ms(self) -> int | None:
         return self._context.now_ms if self._succeeded else None
 
+    def is_shortening(self, occurrence: ProgressKey) -> bool:
+        return occurrence in self._succeeded
+
     def on_occurrence_removed(self, key: OccurrenceKey) -> None:
         self._succeeded.pop(key, None)
 

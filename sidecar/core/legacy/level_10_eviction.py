@@ -1,4 +1,4 @@
-"""The eviction of history while the occurrences or their bytes exceed a limit or a quota, and of surplus rows.
+"""The eviction of history at levels 9 and 10, while the occurrences or their bytes exceed a limit or a quota.
 
 Rules
   * A command gets its capacity as if the history were already gone (tenants.py). The history shrinks afterwards, by a
@@ -12,19 +12,14 @@ Rules
     day, the row that ended first goes instead.
   * When there are too many bytes, the row that ended first is evicted, unless large results and retry inputs make up
     at least half of the tenant's history. Then the oldest of those are dropped, and their rows stay.
-  * A day after its end, a surplus row is removed even if nothing is full. Each apply removes only a few.
 """
 
 from __future__ import annotations
-
-from msgspec.structs import replace
 
 from sidecar.core.coordination.records import Records
 from sidecar.core.coordination.tenants import Tenants, Usage
 from sidecar.core.jobs import sweeps
 from sidecar.core.jobs.history_order import Shelf, Standing, standing_of
-from sidecar.core.jobs.jobs import Jobs
-from sidecar.core.jobs.long_histories import REMOVED_PER_REQUEST_MAX, REMOVED_PER_TICK_MAX
 from sidecar.core.jobs.occurrence_rows import Occurrence, progress_key
 from sidecar.core.jobs.occurrence_table import COLLECTION_MS
 from sidecar.core.jobs.occurrences import Occurrences
@@ -40,14 +35,13 @@ FRESH_MS = 3_600_000
 EVICTED = Value(21, Slice, Slice(), since=Feature.HISTORY_GIVES_WAY)
 
 
-class Eviction(Part):
+class Level10Eviction(Part):
     def __init__(self, context: Context) -> None:
         super().__init__(context)
         self._records = context.part(Records)
         self._steps = context.part(Steps)
         self._occurrences = context.part(Occurrences)
         self._order = self._occurrences.history_order
-        self._jobs = context.part(Jobs)
         self._rows = context.part(Tenants).usage["occurrences"]
         self._bytes = context.part(Tenants).usage["job_bytes"]
         self._slice = context.stored.value(EVICTED)
@@ -65,12 +59,10 @@ class Eviction(Part):
             self._slice = Slice(self._slice.ends_ms, self._slice.rows + self._evict(*excess))
 
     def next_deadline_ms(self) -> int | None:
-        if self._find_excess():
-            return max(self._context.now_ms, self._slice.ends_ms)
-        return self._context.now_ms + sweeps.SLICE_MS if self._has_expired_surplus() else None
+        return max(self._context.now_ms, self._slice.ends_ms) if self._find_excess() else None
 
     def _find_excess(self) -> tuple[Usage, str] | None:
-        if self._context.has(Feature.HISTORY_GIVES_WAY):
+        if Feature.HISTORY_GIVES_WAY <= self._context.level < Feature.SEALED_ROWS:
             for usage in (self._rows, self._bytes):
                 if tenant := usage.tenant_to_shorten():
                     return usage, tenant
@@ -91,8 +83,7 @@ class Eviction(Part):
             return 1
         progress = progress_key(row)
         touched = 1 + row.attempt + len(self._steps.of(progress)) + self._records.effect_count(progress)
-        occurrences.remove(row)
-        occurrences.trimmed.add(row, self._context.now_ms)  # A caller may be waiting for its result.
+        occurrences.evict(row)
         return touched
 
     def _choose(self, usage: Usage, tenant: str) -> tuple[Occurrence, bool]:
@@ -130,25 +121,3 @@ class Eviction(Part):
 
     def _ended_within(self, row: Occurrence, ms: int) -> bool:
         return self._context.now_ms < row.ended_ms + ms
-
-    # ---- surplus rows whose day is over ------------------------------------------------------------------------------
-
-    def remove_expired(self, *, is_tick: bool) -> None:
-        for _ in range(REMOVED_PER_TICK_MAX if is_tick else REMOVED_PER_REQUEST_MAX):
-            if not self._has_expired_surplus():
-                return
-            row = self._occurrences.table[self._order.surplus.first()[1:]]
-            job = self._jobs.table.get((row.tenant, row.job))
-            counted = self._occurrences.by_job[row.tenant, row.job].counted.get(row.state, ())
-            if job is not None and len(counted) < job.spec.history_count:  # The count may have been raised since.
-                self._occurrences.put(replace(row, surplus=False))
-            else:
-                self._occurrences.remove(row)
-
-    def next_expiry_ms(self) -> int | None:
-        surplus = self._order.surplus
-        return surplus.first()[0] + COLLECTION_MS if surplus and not self._has_expired_surplus() else None
-
-    def _has_expired_surplus(self) -> bool:
-        surplus = self._order.surplus
-        return bool(surplus) and surplus.first()[0] + COLLECTION_MS <= self._context.now_ms

@@ -1,0 +1,58 @@
+"""Names the groups of finished work (jobs/sealing.py) that each command may change.
+
+A node fetches them before it applies the command, and the apply recalls them before the command's handler runs. Both
+ask ``list_groups``, so they cannot disagree. A rule that finds an occurrence in another way needs it to stay in memory.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+from sidecar.core import commands as c
+from sidecar.core.coordination.record_rows import ProgressKey
+from sidecar.core.coordination.records import Records
+from sidecar.core.coordination.sealed_records import decode_record, row_key
+from sidecar.core.jobs import bundles
+from sidecar.core.jobs.bundles import GetRow
+from sidecar.core.jobs.occurrence_rows import progress_key
+from sidecar.core.jobs.occurrence_table import OCCURRENCES
+from sidecar.core.jobs.sealing import Sealing
+from sidecar.core.kernel.context import Context
+
+_OF_RECORD = (c.BeginRecord, c.CompleteRecord, c.FailRecord, c.ResolveRecord)
+_OF_OCCURRENCE = (c.RetryOccurrence, c.ResolveOccurrence, c.CancelOccurrence)
+# ``ShortenHistory`` recalls its groups itself, one at a time.
+RECALLING = frozenset((*_OF_RECORD, *_OF_OCCURRENCE, c.SettleDue, c.BackfillJob, c.SettleRun))
+
+
+def list_groups(context: Context, command: c.Command, get: GetRow) -> Iterable[ProgressKey]:
+    if isinstance(command, _OF_RECORD):
+        record = context.part(Records).table.get((command.tenant, command.key))
+        if record is None and (key := row_key(command.tenant, command.key)) and (row := get(key)):
+            record = decode_record(row)
+        return [record.group] if record is not None and record.group else []
+    if isinstance(command, _OF_OCCURRENCE):
+        return bundles.groups_at(command.tenant, command.job, command.due_ms, command.sequence)
+    match command:
+        case c.SettleDue():
+            return [(each.tenant, each.name, at_ms, 0) for each in command.settlements for at_ms in each.list_times()]
+        case c.BackfillJob():
+            return [(command.tenant, command.name, due_ms, 0) for due_ms in command.due_ms]
+        case c.SettleRun():
+            row = get(bundles.run_key(command.tenant, command.run))
+            return [progress_key(bundles.read_brief(row.body))] if row else []
+        case c.ShortenHistory():
+            return map(progress_key, command.occurrences)
+    return []
+
+
+def read_groups(context: Context, command: c.Command, get: GetRow) -> None:
+    """Call ``get`` for each row that a recall for the command reads, as far as the rows at hand name them."""
+    sealing = context.part(Sealing)
+    for group in list_groups(context, command, get):
+        if not sealing.is_in_memory(group) and (chunks := bundles.find_chunks(group, get)):
+            bundle = bundles.join(chunks)
+            records = (row_key(group[0], key) for key in bundle.list_records())
+            indexed = (key for row in bundle.rows(OCCURRENCES) for key in bundles.list_index_keys(row))
+            for key in (*filter(None, records), *indexed):
+                get(key)
