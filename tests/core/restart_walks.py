@@ -81,7 +81,7 @@ class Walk:
                 self.twins.restart()
         self.twins.restart()
 
-    def define(self, tenant, name):
+    def define(self, tenant, name, **fixed):
         spec = s.JobSpec(
             owner="a",
             runbook_url="https://a.example",
@@ -93,7 +93,9 @@ class Walk:
         )
         for option in self.options:
             spec = self.pick(spec, replace(spec, **option))
-        self.do(c.ApplyJobs(jobs=(c.JobDefinition(tenant=tenant, name=name, spec=spec),), actor="ann"))
+        self.do(
+            c.ApplyJobs(jobs=(c.JobDefinition(tenant=tenant, name=name, spec=replace(spec, **fixed)),), actor="ann")
+        )
 
     def session(self, tenant):
         rows = self.machine.sessions(tenant, "", 2)

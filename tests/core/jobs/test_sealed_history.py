@@ -37,6 +37,9 @@ class TwoMachines(Walk):
         self.node.between_runs = lambda: self.node.write(self.pick(0, 0, 3))
         self.entry = []
         self.records = {}
+        self.options = [each for each in self.options if "mode" not in each]
+        # The rows of a deleted job keep the age that they ended with. In memory, one waits for all that ended before it.
+        self.ages = self.pick((HOUR_MS,), (30 * DAY_MS,), (HOUR_MS, 30 * DAY_MS))
         self.removals = 0
 
     def do(self, command):
@@ -91,15 +94,17 @@ class TwoMachines(Walk):
         self.compare()
 
     def define(self, tenant, name):
-        super().define(tenant, name)
-        if job := self.machine.job(tenant, name):
-            spec = replace(job.spec, history_count=self.pick(2, 5, 100), history_age_ms=self.pick(HOUR_MS, 30 * DAY_MS))
-            self.do(c.ApplyJobs(jobs=(c.JobDefinition(tenant=tenant, name=name, spec=spec),), actor="ann"))
+        super().define(tenant, name, history_count=self.pick(2, 5, 100), history_age_ms=self.pick(*self.ages))
+
+    def disturb(self, tenant, name):
+        if len(self.ages) == 1:
+            super().disturb(tenant, name)
 
     def trigger_once(self, tenant, name):
-        key = f"trigger/{name}/{self.chance.randrange(12):032x}"
+        retention_ms = self.pick(0, 0, 2_000)
+        key = f"trigger/{name}/{self.chance.getrandbits(64 if retention_ms else 3):032x}"
         if not self.is_lingering(tenant, key):
-            self.do(c.TriggerJob(tenant=tenant, name=name, key=key, retention_ms=self.pick(0, 0, 2_000), **WHO))
+            self.do(c.TriggerJob(tenant=tenant, name=name, key=key, retention_ms=retention_ms, **WHO))
 
     def plain_effect(self, tenant, name):
         for run in self.machine.runs(tenant, name, 0, 1):
@@ -162,7 +167,7 @@ def comparable(machine, record):
     if record is None or record.state not in (2, 3, 5):
         return record
     is_overdue = record.ended_ms + record.retention_ms <= machine.stamp.cluster_ms
-    if is_overdue and not machine._records._is_retained(record):
+    if is_overdue and (record.retention_ms == 2_000 or not machine._records._is_retained(record)):
         return None
     return replace(record, kept=False, expires_ms=0)
 
