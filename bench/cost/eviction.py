@@ -49,7 +49,7 @@ def _fill(node: Node, jobs: int, result: bytes) -> None:
     machine = node.machine
     holder = _start_run(node)
     node.apply(c.CompleteRun(**holder, result=result, spent=Cost(tokens=10)))
-    (first,) = machine.walk_occurrences(*GROWN)
+    (first,) = machine.walk_live(*GROWN)
     cost = machine.run_costs.table[holder["run"]]
     for number in range(jobs):
         define(node, GROWN._replace(job=f"task-{number}"), history_count=100)

@@ -46,7 +46,7 @@ def _complete_tickets(node: Node, count: int, result: bytes) -> None:
     (run,) = machine.session_runs(session)
     holder: dict[str, Any] = {"tenant": tenant, "session": session, "run": run.run, "token": run.token}
     node.apply(c.CompleteRun(**holder, result=result, spent=Cost(tokens=10)))
-    (first,) = machine.walk_occurrences(tenant, job)
+    (first,) = machine.walk_live(tenant, job)
     # After a deletion the rows expire before their keys, whose removal does not depend on the history.
     first = replace(first, expires_ms=first.ended_ms + DAY_MS)
     cost = machine.run_costs.table[run.run]

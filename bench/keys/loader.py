@@ -60,8 +60,8 @@ class Templates:
         lines = []
         for line in saved[LINES]:
             rows, checksums = totals[line.until_ms]
-            sizes = (line.size_bytes // line.rows * rows, line.disk_bytes // line.rows * rows)
-            lines.append(Line(line.until_ms, line.tenant, rows, *sizes, checksums))
+            sizes = (line.record_bytes // line.rows * rows, line.disk_bytes // line.rows * rows)
+            lines.append(Line(line.until_ms, line.tenant, rows, checksums, rows, *sizes))
         saved |= {LINES: lines, UNWRITTEN: [], SERIAL: serial}
         return proposer.Captured(Captured(saved), []).encode()
 

@@ -84,7 +84,6 @@ CONSTANTS = {
     "extensions.notifications.webhooks.SPARED_MAX": 2,
     "extensions.notifications.webhooks.TEXT_MAX": 10,
     "jobs.definitions.REMEMBERED_MAX": 2,
-    "jobs.eviction.FRESH_MS": 2_000,
     "jobs.limits.limit_queues.WAITING_MAX": 3,
     "jobs.limits.shared_limits.SHARED_LIMITS_MAX": 3,
     "jobs.long_histories.ORDINARY_ROWS": 4,
@@ -129,6 +128,7 @@ CONSTANTS = {
     "kernel.ordering._RUN_KEYS_MAX": 4,
     "kernel.snapshot._PART_ROWS": 200,
     "kernel.snapshot._SHARED_BYTES_MIN": 10,
+    "legacy.level_10_eviction.FRESH_MS": 2_000,
     "wiring.PAUSE_ERROR_MAX": 10,
 }
 # The same for the fields of ``Limits``. A profile's ``Shape`` sets the start rate.
@@ -170,6 +170,7 @@ LOWEST = {
 }
 # The constants that have moved. Older releases have them under the former name, which also seeds their draw.
 _FORMER_NAMES = {
+    "legacy.level_10_eviction.FRESH_MS": "jobs.eviction.FRESH_MS",
     "jobs.runs.backoff.UNPROVEN_MAX_MS": "jobs.runs.standings.UNPROVEN_MAX_MS",
     "jobs.runs.replica_health.HANDLERS_MAX": "jobs.runs.standings.HANDLERS_MAX",
 }

@@ -6,7 +6,7 @@ A query for sealed work needs a view (kernel/sealed_view.py). Without one, it ra
 from __future__ import annotations
 
 import heapq
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from itertools import islice, takewhile
 from typing import TypeVar
 
@@ -24,6 +24,7 @@ from sidecar.core.jobs.occurrence_rows import Occurrence, OccurrenceKey, Occurre
 from sidecar.core.jobs.occurrences import Occurrences
 from sidecar.core.jobs.runs.call_log import CALLS, CallLog, LoggedCall
 from sidecar.core.jobs.runs.rows import Run
+from sidecar.core.jobs.shortening import Shortening
 from sidecar.core.jobs.steps import LOSSES, Loss, Steps, StoredStep, list_since
 from sidecar.core.kernel.context import Context
 from sidecar.core.kernel.ordering import Key
@@ -114,7 +115,7 @@ class HistoryReads(CoordinatorReads):
         yield from heapq.merge(live, sealed, key=_position_of, reverse=True)
 
     def walk_live(
-        self, tenant: str, job: str, before: Position | None, *, held: bool = False, notable: bool = False
+        self, tenant: str, job: str, before: Position | None = None, *, held: bool = False, notable: bool = False
     ) -> Iterator[Occurrence]:
         rows = self._occurrences.walk(tenant, job, before, held=held, notable=notable)
         return map(self._occurrences.as_swept, rows) if self.has_sweep(tenant, job) else rows
@@ -164,7 +165,7 @@ class HistoryReads(CoordinatorReads):
     def recent_listed(self, tenant: str, job: str, limit: int, step: int = STEP) -> Iterator[Listed]:
         """Return a job's newest occurrences. Those that a wrong clock has left in the future would hide today's."""
         present_ms = self._context.stamp.wall_ms + AHEAD_MS
-        newest = next(self.walk_live(tenant, job, None), None)
+        newest = next(self.walk_live(tenant, job), None)
         history = self._occurrences.sealed.get((tenant, job))
         is_ahead = (newest and newest.created_wall_ms > present_ms) or (history and history.newest[0] > present_ms)
         before = (present_ms - present_ms % 1_000, 0) if is_ahead else None  # The runs of one read must agree on it.
@@ -222,6 +223,9 @@ class HistoryReads(CoordinatorReads):
 
     def count_beyond(self, job: Key, state: OccurrenceState) -> int:
         return self._occurrences.count_beyond(job, state)
+
+    def find_crowded(self) -> Callable[[Key], bool]:
+        return self._context.part(Shortening).find_crowded()
 
     @property
     def erasures_on_disk(self) -> Mapping[Key, int]:

@@ -1,7 +1,7 @@
 """The background task that finds the sealed occurrences that must leave the history. The core removes them.
 
 1. The leader visits each job that has sealed work, a few hundred in each poll.
-2. It reads a shelf (core/jobs/bundles.py) only if the job has changed or exceeds its count, or the oldest row is due.
+2. It reads a shelf (core/jobs/bundles.py) only if the job has changed, or a row of it may be due.
 3. One read and one command are in flight at a time, so that a large erasure leaves the cluster to other work.
 """
 
@@ -87,11 +87,8 @@ class HistoryDuty:
         """Alternate between erasures and the other work. Space is taken only from history that would stay."""
         self._is_erasures_turn = not self._is_erasures_turn
         erasures = list(islice(self._machine.erasures_on_disk.items(), SHORTENED_MAX))
-        if not (erasures and self._is_erasures_turn):
-            jobs = self._visit()
-            tenant = self._machine.usage["record_disk_bytes"].tenant_to_shorten()
-            if jobs or tenant:
-                return lambda: self._plan(jobs, tenant)
+        if not (erasures and self._is_erasures_turn) and (jobs := self._visit()):
+            return lambda: self._plan(jobs)
         return (lambda: self._plan_erasure(erasures)) if erasures else None
 
     def _visit(self) -> list[Key]:
@@ -100,12 +97,13 @@ class HistoryDuty:
         if not self._to_visit:
             self._to_visit = list(histories)
             self._oldest = {job: self._oldest[job] for job in self._oldest.keys() & histories.keys()}
+        is_crowded = self._machine.find_crowded()
         found: dict[Key, None] = {}
         for _ in range(min(VISITS_PER_POLL, len(self._to_visit))):
             job = self._to_visit.pop()
             history, firsts = self._oldest.get(job, (None, {}))
             is_due = any(self._list_due(job, shelf, [row]) for shelf, row in firsts.items())
-            if job in histories and (is_due or history is not histories[job]):
+            if job in histories and (is_due or history is not histories[job] or is_crowded(job)):
                 found[job] = None
                 if len(found) == SHORTENED_MAX:
                     break
@@ -123,7 +121,7 @@ class HistoryDuty:
             due.append(row)
         return due
 
-    def _plan(self, jobs: list[Key], crowded_tenant: str) -> _Plan:
+    def _plan(self, jobs: list[Key]) -> _Plan:
         due: list[Brief] = []
         oldest: _Oldest = {}
         for job in jobs:
@@ -135,17 +133,14 @@ class HistoryDuty:
                     due += self._list_due(job, shelf, rows)
         if due:
             return _Plan(ShortenHistory(occurrences=_name_batch(due)), oldest)
-        return _Plan(self._plan_space(crowded_tenant, self._oldest | oldest) if crowded_tenant else None, oldest)
+        is_crowded = any(map(self._machine.find_crowded(), jobs))
+        return _Plan(self._plan_space(self._oldest | oldest) if is_crowded else None, oldest)
 
-    def _plan_space(self, tenant: str, oldest: _Oldest) -> ShortenHistory | None:
-        if any(job[0] == tenant and job not in oldest for job in self._machine.sealed_histories):
+    def _plan_space(self, oldest: _Oldest) -> ShortenHistory | None:
+        crowded = list(filter(self._machine.find_crowded(), self._machine.sealed_histories))
+        if not all(job in oldest for job in crowded):
             return None  # A new leader must first visit all jobs.
-        firsts = (
-            (_space_order(shelf, row), job, shelf)
-            for job, (_, rows) in oldest.items()
-            for shelf, row in rows.items()
-            if job[0] == tenant
-        )
+        firsts = ((_space_order(shelf, row), job, shelf) for job in crowded for shelf, row in oldest[job][1].items())
         found = [
             (_space_order(shelf, row), row)
             for _, job, shelf in heapq.nsmallest(SHORTENED_MAX, firsts)

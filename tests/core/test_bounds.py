@@ -124,7 +124,7 @@ def test_command_and_result_tags_are_stable() -> None:
         "SetBudget": 93, "RaiseBudget": 94, "ExtendAllowance": 95, "SettleRun": 96, "DecideApproval": 97,
         "AddApprovalLink": 98, "TrustApprovalTarget": 107, "LeaveLimit": 110, "ApplyFile": 111,
         "TrustApprovalPattern": 114, "ReportStalls": 115, "RetireElection": 116, "ReportCertificates": 117,
-        "ReportVoter": 118, "CheckpointLease": 119, "CancelWaits": 120,
+        "ReportVoter": 118, "CheckpointLease": 119, "CancelWaits": 120, "ShortenHistory": 121,
     }  # fmt: skip
     results = {kind.__name__: kind.__struct_config__.tag for kind in get_args(Result)}
     assert results == {

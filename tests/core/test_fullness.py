@@ -115,8 +115,8 @@ def test_only_pinned_entries_fill_a_limit(kind, size, add, as_quota):
     check_derived(store.machine)
 
 
-def test_history_of_smaller_tenants_counts():
-    store = Store("occurrences", 30)
+def test_history_of_smaller_tenants_counts_at_level_10():
+    store = Store("occurrences", 30, level=10)
     for tenant in "uv":
         store.do(c.ApplyJobs(jobs=(c.JobDefinition(tenant=tenant, name="j", spec=SPEC),), actor="ann"))
         for _ in range(9):

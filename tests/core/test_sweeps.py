@@ -12,6 +12,7 @@ from sidecar.core.coordination.restored import Restored
 from sidecar.core.extensions.budgets.specification import BudgetSpec, Cap, Window
 from sidecar.core.jobs import sweeps
 from sidecar.core.jobs.occurrence_rows import row_key
+from sidecar.core.jobs.retries import key_of
 from sidecar.core.jobs.specification import ApprovalPolicy, JobSpec, Overlap, Schedule, ScheduleKind
 from sidecar.core.kernel.costs import Cost, Unit
 from sidecar.core.kernel.field_bounds import TTL_MAX_MS
@@ -89,7 +90,7 @@ class Cluster:
         return [row for _, row in sorted(self.machine._occurrences.table.items())]
 
     def listed(self):
-        return [row for job in JOBS for row in self.machine.walk_occurrences("t", job)]
+        return [row for job in JOBS for row in self.machine.walk_live("t", job)]
 
     def reads(self):
         """Return what the reads and dry runs say about each occurrence."""
@@ -100,7 +101,7 @@ class Cluster:
             assert row in machine.occurrences_at("t", row.job, row.due_ms)
             assert row in machine.sharing_progress(row)
             retry = c.RetryOccurrence(tenant="t", job=row.job, due_ms=row.due_ms, sequence=row.sequence, **WHO)
-            refusal = machine._retries.check(retry, Role.OPERATOR)
+            refusal = machine._retries.check(retry, Role.OPERATOR, machine._occurrences.table.get(key_of(retry)))
             found.append(refusal.reason if isinstance(refusal, Rejected) else None)
             found.append((len(machine.actions_of(row)), machine.count_open_actions(row)))
             if job := machine.job("t", row.job):
@@ -282,10 +283,15 @@ def test_overview_counts_killed_occurrences_as_skipped_throughout():
     cluster.trigger("a", 5, payload=None)
     counts = OccurrenceCounts(mock.Mock(proposer=cluster))
     bucket = first_bucket(EPOCH_MS + cluster.now_ms)
-    counts.update_job(cluster.machine.job("t", "a"), bucket)
+
+    def recount():
+        job = cluster.machine.job("t", "a")
+        counts.update_job(job, counts.count_job(job, bucket))
+
+    recount()
     cluster.switch(c.SwitchMode.KILL, "a")
     for _ in range(6):
-        counts.update_job(cluster.machine.job("t", "a"), bucket)
+        recount()
         lately = counts.summarize("t", bucket)
         assert (sum(lately.open), sum(lately.skipped)) == (0, len(cluster.rows()))
         cluster.wait(sweeps.SLICE_MS)

@@ -34,7 +34,7 @@ def test_manual_states_what_full_default_limits_need() -> None:
 def test_manual_states_how_many_keys_a_disk_holds():
     manual = (ROOT / "docs/operate/runbook-sidecars.md").read_text()
     assert "5 GiB hold 2 million, and 55 GB hold 30 million" in manual
-    key_bytes = disk_size_of("k" * 36, RECORD_OVERHEAD_BYTES + 36 + 32 + 100)
+    key_bytes = disk_size_of(36, RECORD_OVERHEAD_BYTES + 36 + 32 + 100)
     for disk_bytes, keys in ((5 << 30, 2e6), (55e9, 30e6)):
         assert keys < limit_for_keys(sizing.record_capacity(int(disk_bytes))) * 15 / 16 / key_bytes < 1.2 * keys
     assert disk_needed(LIMITS) <= sizing.LOG_AND_SNAPSHOTS_BYTES_MAX

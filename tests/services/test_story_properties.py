@@ -11,7 +11,7 @@ from tenure.v1 import job_pb2, story_pb2
 from sidecar.cli.jobs.explain import explanation_lines
 from sidecar.core import commands as c
 from sidecar.core.jobs.reasons import Why
-from sidecar.core.jobs.retries import Retries
+from sidecar.core.jobs.retries import Retries, key_of
 from sidecar.core.jobs.specification import STARTING_DEADLINE_MAX_MS
 from sidecar.core.kernel.identity import Role
 from sidecar.core.kernel.levels import LEVEL
@@ -84,7 +84,9 @@ class Life(History):
 
     def demands_confirmation(self, row):
         command = c.RetryOccurrence(tenant="t", job="j", due_ms=row.due_ms, sequence=row.sequence, **WHO)
-        found = self.machine._context.part(Retries).check(command, Role.OPERATOR)
+        found = self.machine._context.part(Retries).check(
+            command, Role.OPERATOR, self.machine.occurrence(*key_of(command))
+        )
         return isinstance(found, Rejected) and ("cause", "at_most_once") in found.facts
 
 

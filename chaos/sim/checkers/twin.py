@@ -115,7 +115,7 @@ UNORDERED = {
     "RunCosts.unsettled", "ScopeIndex._by_scope[]", "StepSpace._by_size", "Usage.used",
     "Level10Results._results", "Level10Results._hourly_bytes", "SpentEffects._succeeded",
     "LongHistories._bytes", "LongHistories._rows", "Usage.extra", "References._users[]",
-    "Occurrences.shortenings", "Usage.in_history", "Usage.over_quota",
+    "Occurrences.shortenings", "Usage.in_history", "Usage.over_quota", "StepSpace.in_history", "StepSpace._held",
     "Elections.families", "Elections.replaceable", "Elections.checkpoint_bytes", "Family.tokens", "Family.leads",
     "Family.standbys", "Leases.transfers", "Leases._other_waits",
     # Commands treat each entry independently of the others, and emit no event for it.

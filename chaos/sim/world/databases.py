@@ -144,7 +144,7 @@ class SimDatabase:
             rows = [row for row in rows if row.key in query.keys]
         else:
             rows = [r for r in rows if query.start <= r.key < query.stop and (r.is_flagged or not query.only_flagged)]
-        rows.sort(key=lambda row: row.key)
+        rows.sort(key=lambda row: row.key, reverse=query.is_descending)
         return self._read(rows, query.limit or len(query.keys) + 1, product.FOUND_BYTES)
 
     def read_block(self, moment: Moment, after: int) -> list[Row]:

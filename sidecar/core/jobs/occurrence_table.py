@@ -418,9 +418,12 @@ class OccurrenceTable(Part, ABC):
         live = self.by_job[key].counted.get(state, ()) if key in self.by_job else ()
         return len(live) + self.count_sealed(key, (state, Kept.COUNTED)) - job.spec.history_count
 
+    def is_one_too_many(self, key: Key, *, part: int = 1) -> bool:
+        """Return whether the job is deleted, and more such jobs have sealed work than this part of ``jobs_max``."""
+        jobs = self._jobs.table
+        return key not in jobs and len(self.sealed) > len(jobs) + self._context.limits.jobs_max // part
+
     def put_sealed(self, key: Key, history: SealedHistory | None) -> None:
-        """Store what is known of a job's sealed work. That takes the memory of an occurrence."""
-        self._rows.add(key[0], (history is not None) - (key in self.sealed))
         if history is None:
             self.sealed.pop(key, None)
             return

@@ -74,8 +74,9 @@ class Sealing(JobListener):
         self._slice = context.now_ms // SLICE_MS
         self._changed: dict[ProgressKey, None] = {}  # in this apply
         self._key_ends = context.agenda.kind(Rank.SEALED_KEYS, self._keys_end_ms, self._end_keys)
-        for history in list(self._occurrences.sealed.values()):
-            self._put_history(history)
+        for job, history in self._occurrences.sealed.items():
+            if not history.counts:
+                self._key_ends.arm(job, history.keys_until_ms)
         self._records.followers.append(self)
 
     def collect_state(self) -> Saved:
@@ -121,9 +122,10 @@ class Sealing(JobListener):
         if not (is_new_slice or self._changed):
             return
         self._slice = self._context.now_ms // SLICE_MS
+        count = len(self._changed) + is_new_slice * GROUPS_PER_SLICE
         if is_new_slice and self._searched is not None:
             self._search_older_records(self._searched)
-        for _ in range(len(self._changed) + is_new_slice * GROUPS_PER_SLICE):
+        for _ in range(count):
             if not self._has_excess() or not self._shorten_memory():
                 break
         while self._changed:
@@ -233,7 +235,7 @@ class Sealing(JobListener):
         self._ledger.seal(tenant, key, until_ms, body, history_sizes(key, until_ms, body), is_flagged=is_flagged)
 
     def _describe(self, row: Occurrence) -> Brief:
-        notices = tuple(sorted({each.call.notice for each in self._calls.of(row_key(row)) if each.call.notice}))
+        notices = tuple(dict.fromkeys(each.call.notice for each in self._calls.of(row_key(row)) if each.call.notice))
         is_rejected = row.may_be_rejected and (row.is_rejected or start_checks(self._context).is_only_rejected(row))
         shared = {name: getattr(row, name) for name in bundles.SHARED_FIELDS}
         return Brief(**shared, is_rejected=is_rejected, notices=notices, size_bytes=0)
@@ -272,7 +274,9 @@ class Sealing(JobListener):
         job = (history.tenant, history.job)
         if not history.counts:
             history = SealedHistory(*job, keys_until_ms=history.keys_until_ms)
-        is_needed = bool(history.counts) or history.keys_until_ms > self._context.now_ms
+        # Without a history, the entry only lets reads find a key by its occurrence. That must not displace histories.
+        has_keys = history.keys_until_ms > self._context.now_ms and not self._occurrences.is_one_too_many(job, part=2)
+        is_needed = bool(history.counts) or has_keys
         self._occurrences.put_sealed(job, history if is_needed else None)
         if is_needed and not history.counts:
             self._key_ends.arm(job, history.keys_until_ms)

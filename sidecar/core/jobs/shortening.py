@@ -3,11 +3,14 @@
 Rules
   * An occurrence stays as long as its job's ``history_count`` and ``history_age`` say (occurrence_table.py).
   * While the disk's share is exceeded, the largest tenant loses its oldest history, and unsuccessful work last.
+    The same holds among deleted jobs, if there are too many of them.
   * Only the database knows which sealed occurrences are the oldest. The leader reads that (duties/history.py), and the
     core checks that each one is still due. Keys and effects keep their own retention.
 """
 
 from __future__ import annotations
+
+from collections.abc import Callable
 
 from msgspec.structs import replace
 
@@ -23,6 +26,7 @@ from sidecar.core.jobs.occurrences import Occurrences
 from sidecar.core.jobs.sealing import Sealing
 from sidecar.core.jobs.sweeps import SLICE_MS
 from sidecar.core.kernel.context import Context
+from sidecar.core.kernel.ordering import Key
 from sidecar.core.kernel.part import Handlers, Part
 from sidecar.core.kernel.results import Done
 
@@ -47,7 +51,7 @@ class Shortening(Part):
 
     def shorten(self, command: ShortenHistory) -> Done:
         for named in command.occurrences:
-            lacks_space = command.for_space and self._disk.tenant_to_shorten() == named.tenant
+            lacks_space = command.for_space and self.find_crowded()((named.tenant, named.job))
             self._sealing.recall(progress_key(named))
             row = self._occurrences.table.get(row_key(named))
             if row is not None and row.state not in UNFINISHED and not row.held:
@@ -55,6 +59,11 @@ class Shortening(Part):
         for tenant, job, serial in command.emptied:
             self._context.part(Erasure).note_emptied((tenant, job), serial)
         return Done(revision=self._context.revision)
+
+    def find_crowded(self) -> Callable[[Key], bool]:
+        """Return a test for the jobs whose history must give way now."""
+        tenant = self._disk.tenant_to_shorten()
+        return lambda job: job[0] == tenant or self._occurrences.is_one_too_many(job)
 
     def _give_way(self, row: Occurrence, *, lacks_space: bool) -> None:
         key = (row.tenant, row.job)

@@ -181,7 +181,9 @@ NAMED = {
     "core/jobs/test_repeats.py::test_due_times_that_never_ran_need_no_flag": ["jobs.repeats.SPANS_MAX"],
     "core/jobs/test_repeats.py::test_recreated_job_inherits_forgotten_due_times": ["jobs.repeats.BUCKETS"],
     "core/jobs/test_replica_health.py::test_backoff_spares_other_handlers": ["jobs.runs.replica_health.HANDLERS_MAX"],
-    "core/jobs/test_spared_work.py::test_surplus_row_outlasts_older_history_for_an_hour": ["jobs.eviction.FRESH_MS"],
+    "core/jobs/test_spared_work.py::test_surplus_row_outlasts_older_history_for_an_hour": [
+        "legacy.level_10_eviction.FRESH_MS"
+    ],
     "core/jobs/test_trigger_keys.py::test_trimmed_results_are_bounded_by_size_and_age": [
         "jobs.trimmed.AGE_MAX_MS",
         "jobs.trimmed.BYTES_MAX",

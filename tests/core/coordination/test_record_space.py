@@ -157,7 +157,7 @@ def test_restore_keeps_extensions():
 def test_upgrade_helps_new_keys_and_changes_no_record():
     world = Tickets(level=6, history_age_ms=60_000)
     world.perform("mail", retention_ms=30 * DAY_MS)
-    before = world.machine.live_records("t", "", "", 10)
+    before = world.machine._records.page("t", "", "", 10, None)
     world.upgrade(7)
     world.complete()
     assert [world.machine.record("t", each.key).expires_ms for each in before] == [each.expires_ms for each in before]

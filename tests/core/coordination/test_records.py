@@ -44,7 +44,7 @@ def test_all_records_expire_at_exact_retention_time(filled: tuple[Machine, str])
     assert isinstance(after, RecordBegun) and (after.outcome, after.attempt) == (BeginOutcome.NEW, 1)
     assert len(events) == FORGOTTEN_PER_REQUEST_MAX + 2, "those, the one in its way, and its own begin"
     assert machine.record("t", f"key/{COUNT - 2:06}") is None
-    assert [record.key for record in machine.live_records("t", "", "", 10)] == [f"key/{COUNT - 1:06}"]
+    assert [record.key for record in machine._records.page("t", "", "", 10, None)] == [f"key/{COUNT - 1:06}"]
     check_derived(machine)
 
 

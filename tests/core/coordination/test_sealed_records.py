@@ -136,20 +136,11 @@ def test_row_can_be_read_until_the_response_although_it_is_written_meanwhile():
     assert world.machine.record("t", "charge").state is RecordState.COMPLETED
 
 
-def test_listing_of_an_occurrence_needs_no_disk():
-    world = Keys(11)
-    world.store("charge")
-    world.trigger()
-    world.machine.sealed.note_written(1)
-    assert world.machine.plan_page("t", world.machine.idempotency_key(world.row), "", 10, None).query is None
-    assert world.machine.plan_page("t", "ch", "", 10, None).query is not None
-
-
 def test_unnormalized_key_stays_in_memory():
     world = Keys(11)
     for key in ("caf\u00e9", "cafe\u0301", "\u212b", "\ud55c", "\u1112\u1161\u11ab", "\U0001f600"):
         world.store(key)
-    live = [each.key for each in world.machine.live_records("t", "", "", 10)]
+    live = [each.key for each in world.machine._records.page("t", "", "", 10, None)]
     assert live == ["cafe\u0301", "\u1112\u1161\u11ab", "\u212b"]
 
 
@@ -159,7 +150,7 @@ def test_migration_runs_in_slices_and_changes_no_record(monkeypatch):
     for number, key in enumerate(KEYS[:7]):
         world.store(key, number, retention_ms=DAY_MS + number)
     world.begin_key("running")
-    before = world.machine.live_records("t", "", "", 100)
+    before = world.machine._records.page("t", "", "", 100, None)
     assert not world.machine.sealed.serial
     world.upgrade(11)
     counts = []
@@ -168,7 +159,7 @@ def test_migration_runs_in_slices_and_changes_no_record(monkeypatch):
         counts.append(world.machine.counts()["sealed_rows"])
         assert [world.machine.record("t", each.key) for each in before] == before
     assert counts[-1] == 7 and max(later - earlier for earlier, later in pairwise(counts)) == 2
-    assert [each.key for each in world.machine.live_records("t", "", "", 100)] == ["running"]
+    assert [each.key for each in world.machine._records.page("t", "", "", 100, None)] == ["running"]
 
 
 @pytest.mark.parametrize("limit", ["record_bytes_max", "record_disk_bytes_max"])

@@ -1,4 +1,4 @@
-"""History gives way to live work, a little at a time, and takes nothing with it that prevents a repeat."""
+"""History gives way to live work. Level 10 evicts it, a little at a time, and nothing that prevents a repeat."""
 
 import random
 
@@ -15,7 +15,6 @@ from sidecar.core.jobs.specification import ApprovalCondition, ApprovalPolicy, D
 from sidecar.core.kernel.costs import Cost, Unit
 from sidecar.core.kernel.levels import LEVEL
 from sidecar.core.kernel.results import Reason, Rejected, TriggerRepeated
-from sidecar.services.diagnoses.history_warnings import warn_of_shortened_history
 from tests.core.derived import check_derived
 from tests.core.job_specs import SPEC
 from tests.core.job_world import AGENT, DAY_MS, EPOCH_MS, WHO, World
@@ -97,8 +96,10 @@ class Store(World):
     def used(self):
         return self.machine.usage["job_bytes"].total
 
-    def warnings(self, tenant=""):
-        return list(warn_of_shortened_history(self.machine, tenant, self.now_ms))
+    @property
+    def shortenings(self):
+        """The losses that level 10 stores, by tenant."""
+        return self.machine._occurrences.shortenings
 
 
 def run_task(store, size, deferrals, asks):
@@ -123,7 +124,7 @@ def run_task(store, size, deferrals, asks):
     ("sizes", "deferrals", "asks", "days_kept"),
     [((2_000,), 0, False, 11), ((2_000,) * 9 + (20_000,), 0, False, 6), ((100,), 10, False, 7), ((500,), 0, True, 22)],
 )
-@pytest.mark.parametrize("level", [8, LEVEL])
+@pytest.mark.parametrize("level", [8, 10])
 def test_daily_tasks_outlast_their_store(level, sizes, deferrals, asks, days_kept):
     store = Store(level, job_bytes_max=BYTES_MAX)
     store.add_budget()
@@ -137,12 +138,12 @@ def test_daily_tasks_outlast_their_store(level, sizes, deferrals, asks, days_kep
             yield run_task(store, sizes[task % len(sizes)], deferrals, asks)
         yield not isinstance(store.change("task-0", description=str(day)), Rejected) if day % 5 == 0 else True
 
-    assert all(all(live(day)) for day in range(1, days_kept + 8)) == (level == LEVEL)
-    if level == LEVEL:
+    assert all(all(live(day)) for day in range(1, days_kept + 8)) == (level == 10)
+    if level == 10:
         assert days_kept - 1 <= len(store.rows) // TASKS <= days_kept + 1
         assert min(row.ended_ms for row in store.rows.values()) >= 5 * DAY_MS
         assert all(row.result for row in store.rows.values() if row.ended_ms > store.now_ms - 3 * DAY_MS)
-        assert store.used <= BYTES_MAX and len(store.warnings()) == 1
+        assert store.used <= BYTES_MAX and len(store.shortenings) == 1
         check_derived(store.machine)
 
 
@@ -154,7 +155,7 @@ def test_daily_tasks_outlast_their_store(level, sizes, deferrals, asks, days_kep
 def test_lowered_limit_applies_in_slices_and_rejects_nothing(size, lowered):
     store = Store(level=8)
     store.succeed(size, count=900)
-    store.upgrade(LEVEL)
+    store.upgrade(10)
 
     def count_intact():
         return sum(row.state is State.SUCCEEDED and len(row.result) == size for row in store.rows.values())
@@ -179,22 +180,22 @@ def test_large_request_fits_into_store_filled_at_level_8():
     store = Store(level=8, job_bytes_max=70_000)
     store.succeed(100, count=690)
     assert store.start(payload=bytes(60_000)).reason is Reason.OCCURRENCES_FULL
-    store.upgrade(LEVEL)
+    store.upgrade(10)
     assert not isinstance(store.start(payload=bytes(60_000)), Rejected)
     assert len(store.rows) >= 690 - sweeps.ROWS_PER_SLICE
     assert store.catch_up() and 69_800 < store.used <= 70_000
 
 
 def test_rejected_request_evicts_nothing():
-    store = Store(job_bytes_max=10_000)
+    store = Store(10, job_bytes_max=10_000)
     store.succeed(1_000, count=9)
     assert store.start(payload=bytes(9_900)).reason is Reason.OCCURRENCES_FULL
     assert store.define("large", payload=bytes(9_900)).reason is Reason.JOBS_FULL
-    assert len(store.rows) == 9 and not store.warnings()
+    assert len(store.rows) == 9 and not store.shortenings
 
 
 def test_caller_gets_a_result_that_is_evicted_at_once():
-    store = Store(job_bytes_max=1_000)
+    store = Store(10, job_bytes_max=1_000)
     store.start()
     key = row_key(store.row)
     store.do(c.CompleteRun(**store.holder, result=bytes(2_000)))
@@ -202,7 +203,7 @@ def test_caller_gets_a_result_that_is_evicted_at_once():
 
 
 def test_evicted_work_is_not_repeated_or_late():
-    store = Store(job_bytes_max=10_000)
+    store = Store(10, job_bytes_max=10_000)
     store.define("daily", schedule=DAILY, expected_within_ms=60_000)
     once = {"schedule": Schedule(kind=ScheduleKind.ONCE, at_ms=EPOCH_MS + store.now_ms + 10)}
     store.define("kept", **once)
@@ -235,7 +236,7 @@ def test_evicted_work_is_not_repeated_or_late():
 
 @pytest.mark.parametrize(("kind", "size"), [("job_bytes", 20_000), ("occurrences", 40)])
 def test_tenant_cannot_displace_smaller_history(kind, size):
-    store = Store(**{f"{kind}_max": size})
+    store = Store(10, **{f"{kind}_max": size})
     store.do(c.ApplyJobs(jobs=(c.JobDefinition(tenant="u", name="j", spec=SPEC),), actor="ann"))
     store.do(c.TriggerJob(tenant="u", name="j", payload=bytes(200), **WHO))
     store.delete("u")
@@ -243,42 +244,27 @@ def test_tenant_cannot_displace_smaller_history(kind, size):
     while not isinstance(store.start(payload=bytes(500)), Rejected):
         pass
     assert [row.payload for row in store.rows.values() if row.tenant == "u"] == [bytes(200)]
-    assert store.warnings("t") and not store.warnings("u")
+    assert list(store.shortenings) == ["t"]
 
 
-def test_quota_shortens_only_its_tenant_until_it_is_raised():
-    store = Store()
+def test_quota_shortens_only_its_tenant():
+    store = Store(10)
     store.succeed(1_000, count=10)
     store.do(c.SetQuotas(tenant="t", most=(("job_bytes", 5_000),), **WHO))
-    assert len(store.rows) == 4 and "the tenant's quota of job_bytes (5000)" in store.warnings()[0]
+    assert len(store.rows) == 4 and store.shortenings["t"].most == 5_000
     check_derived(store.machine)
-    store.do(c.SetQuotas(tenant="t", most=(), **WHO))
-    assert not store.warnings()
 
 
-def test_warning_names_both_ages_and_ends():
-    store = Store(job_bytes_max=3_000)
-    store.succeed(2_000)
-    store.wait(2 * DAY_MS - 10)
-    assert not store.warnings()
-    store.succeed(2_000)
-    assert "after 2 d instead of 30 d, to stay within limits_job_bytes_max (3000)" in store.warnings()[0]
-    store.wait(DAY_MS + 60_000)
-    assert store.warnings()
-    store.wait(DAY_MS)
-    assert not store.warnings()
-
-
-@pytest.mark.parametrize(("count", "is_warned"), [(8, False), (1_000, True)])
-def test_long_history_is_warned_only_if_capacity_shortens_it(count, is_warned):
+@pytest.mark.parametrize(("count", "is_noted"), [(8, False), (1_000, True)])
+def test_long_history_is_noted_only_if_capacity_shortens_it(count, is_noted):
     with thresholds.applied({"jobs.long_histories.ORDINARY_ROWS": 4}):
-        store = Store(occurrences_max=20)
+        store = Store(10, occurrences_max=20)
         store.change("j", history_count=count)
         store.succeed(0, count=20)
         store.wait(DAY_MS + 1_000)
         store.catch_up()
     assert len(store.rows) == min(count, 20 * long_histories.FULL_PERCENT // 100)
-    assert ["limits_occurrences_max" in each for each in store.warnings()] == [True] * is_warned
+    assert [each.kind for each in store.shortenings.values()] == ["occurrences"] * is_noted
 
 
 @pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.gate) for seed in range(1, 8))])

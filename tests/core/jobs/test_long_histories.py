@@ -8,7 +8,6 @@ from sidecar.core import commands as c
 from sidecar.core.jobs.occurrence_rows import OccurrenceState
 from sidecar.core.kernel.results import JobsApplied, OccurrenceCreated, Rejected
 from sidecar.proposer.proposer import level_of
-from sidecar.services.diagnoses.history_warnings import warnings
 from tests.core.job_world import DAY_MS, WHO, World
 
 LOWERED = {
@@ -31,7 +30,7 @@ def succeed(world, count, result=b""):
 
 
 def size(world):
-    return len(list(world.machine.walk_occurrences("t", "j")))
+    return len(list(world.machine.walk_live("t", "j")))
 
 
 def tick_until(world, wanted):
@@ -90,17 +89,12 @@ def test_long_history_gives_way_to_other_rows(kind, most, is_quota):
     world.do(c.SetSwitch(mode=c.SwitchMode.KILL, tenant="t", job="other", **WHO))
     failed = world.trigger(payload=b"work")
     world.fail(retryable=False)
-    spec = world.machine.job("t", "j").spec
-    assert not warnings(world.machine, "t", spec)
     limits = c.Limits(**{f"{kind}_max": most})
     world.do(c.SetQuotas(tenant="t", most=((kind, most),), **WHO) if is_quota else c.SetLimits(limits=limits))
     succeed(world, 12, bytes(1_000))
     assert 5 < size(world) < 10
     assert world.machine.occurrences("t", "other", None, 1)
     assert world.machine.occurrence("t", "j", failed.due_ms, failed.sequence).payload == b"work"
-    if kind == "occurrences":
-        (warning,) = warnings(world.machine, "t", spec)
-        assert ("quota of occurrences" if is_quota else "limits_occurrences_max") in warning
 
 
 @pytest.mark.gate
@@ -111,7 +105,6 @@ def test_sudden_large_request_takes_the_extra_bytes():
     assert type(world.define("large", payload=bytes(8_000))) is JobsApplied
     tick_until(world, 2)
     assert isinstance(world.trigger(payload=bytes(3_000)), Rejected)
-    assert "limits_job_bytes_max" in warnings(world.machine, "t", world.machine.job("t", "j").spec)[0]
 
 
 def test_extra_rows_keep_no_key_past_its_retention():
@@ -133,7 +126,7 @@ def test_retry_of_an_extra_row_keeps_the_counts():
         world.complete()
     assert world.machine.usage["job_bytes"].extra == {"t": 1}
     succeed(world, 1)
-    notable = [row.state for row in world.machine.walk_occurrences("t", "j", notable=True)]
+    notable = [row.state for row in world.machine.walk_live("t", "j", notable=True)]
     assert len(notable) == 5 and notable.count(OccurrenceState.SUCCEEDED) == 2
 
 

@@ -1,13 +1,11 @@
 """Nobody can tell whether finished work is sealed: one machine seals everything at once, and one seals nothing."""
 
-from contextlib import closing
 from itertools import islice
 
 import pytest
 from msgspec import Struct
 from msgspec.structs import asdict, replace
 
-from sidecar.consensus.sealed.database import SqliteDatabases
 from sidecar.core import commands as c
 from sidecar.core.coordination.records import Records
 from sidecar.core.jobs import bundles, sealing
@@ -38,7 +36,7 @@ class TwoMachines(Walk):
         self.entry = []
         self.records = {}
         self.options = [each for each in self.options if "mode" not in each]
-        # The rows of a deleted job keep the age that they ended with. In memory, one waits for all that ended before it.
+        # A deleted job's rows keep the age that they ended with. In memory, one waits for all that ended before it.
         self.ages = self.pick((HOUR_MS,), (30 * DAY_MS,), (HOUR_MS, 30 * DAY_MS))
         self.removals = 0
 
@@ -212,14 +210,6 @@ def describe_occurrence(machine, row):
         "unconfirmed": sorted(each.run for each in machine.unconfirmed_of(row)),
         "retry": (retry, row.state in ENDED and machine.why_no_retry(row), machine.may_have_started(row)),
     }
-
-
-@pytest.fixture
-def database(tmp_path):
-    with closing(SqliteDatabases(tmp_path)) as databases:
-        created = databases.create()
-        created.complete(0)
-        yield created
 
 
 @pytest.mark.parametrize("seed", [pytest.param(0, marks=pytest.mark.gate), *range(1, 4)])

@@ -72,7 +72,7 @@ def test_results_last_a_day_and_then_shrink_in_bounded_steps():
     assert len(store.rows) == 1_500 - REMOVED_PER_REQUEST_MAX - REMOVED_PER_TICK_MAX
     store.restart()
     store.catch_up()
-    assert store.kept(keys) == keys[-100:] and not store.warnings()
+    assert store.kept(keys) == keys[-100:] and not store.shortenings
 
 
 @pytest.mark.parametrize(("level", "count", "kept"), [(LEVEL, 5, 5), (LEVEL, 99, 99), (LEVEL, 100, 105), (9, 100, 100)])
@@ -139,7 +139,7 @@ def test_key_outlasts_its_surplus_row():
 
 def test_long_history_keeps_recent_results_beyond_its_part_of_the_table():
     with thresholds.applied({"jobs.long_histories.ORDINARY_ROWS": 4}):
-        store = Store(occurrences_max=20)
+        store = Store(10, occurrences_max=20)
         store.succeed(0, count=20)
         assert len(store.rows) == 20
         check_derived(store.machine)
@@ -148,13 +148,13 @@ def test_long_history_keeps_recent_results_beyond_its_part_of_the_table():
         assert len(store.rows) == 15
 
 
-# ---- the order of eviction -------------------------------------------------------------------------------------------
+# ---- the order of eviction at level 10--------------------------------------------------------------------------------
 
 
 @pytest.mark.gate
 @pytest.mark.parametrize("pause_ms", [0, HOUR_MS])
-def test_surplus_gives_way_first_and_without_a_warning(pause_ms):
-    store = Orders(job_bytes_max=5_000_000)
+def test_surplus_gives_way_first_and_is_no_loss(pause_ms):
+    store = Orders(10, job_bytes_max=5_000_000)
     store.define("weekly")
     weekly = store.order("weekly", result=20_000)
     store.wait(2 * HOUR_MS)
@@ -162,12 +162,12 @@ def test_surplus_gives_way_first_and_without_a_warning(pause_ms):
         keys = store.orders(10, result=20_000)
         store.wait(pause_ms // 4)
     assert store.rows[weekly].result and all(store.rows[key].result for key in keys)
-    assert store.used <= 5_000_000 and not store.warnings()
+    assert store.used <= 5_000_000 and not store.shortenings
     check_derived(store.machine)
 
 
 @pytest.mark.gate
-@pytest.mark.parametrize(("level", "kept"), [(LEVEL, 40), (9, 1)])
+@pytest.mark.parametrize(("level", "kept"), [(10, 40), (9, 1)])
 def test_fresh_rows_survive_a_full_table(level, kept):
     store = Store(level, occurrences_max=300)
     store.succeed(0, count=300)
@@ -180,13 +180,13 @@ def test_fresh_rows_survive_a_full_table(level, kept):
 
 
 def test_caller_gets_a_row_that_is_evicted_from_a_full_table():
-    store = Orders(occurrences_max=2)
+    store = Orders(10, occurrences_max=2)
     first, *_ = store.orders(3, result=5)
     assert first not in store.rows and store.machine._occurrences.trimmed.find(first, store.now_ms).result == bytes(5)
 
 
 def test_surplus_row_outlasts_older_history_for_an_hour():
-    store = Orders(occurrences_max=104)
+    store = Orders(10, occurrences_max=104)
     store.define("old")
     old = store.orders(3, "old")
     store.wait(2 * HOUR_MS)
@@ -199,7 +199,7 @@ def test_surplus_row_outlasts_older_history_for_an_hour():
 
 @pytest.mark.gate
 def test_burst_in_a_full_table_displaces_older_history_up_to_half():
-    store = Orders(occurrences_max=600)
+    store = Orders(10, occurrences_max=600)
     store.define("old", history_count=1_000)
     old = store.orders(600, "old")
     store.wait(2 * DAY_MS)
@@ -213,7 +213,7 @@ def test_burst_in_a_full_table_displaces_older_history_up_to_half():
 @pytest.mark.gate
 @pytest.mark.parametrize(
     ("level", "failing_of_50", "failures_days", "results_days"),
-    [(9, 1, (0, 13), (11, 13)), (LEVEL, 1, (29, 30), (10, 12)), (LEVEL, 25, (2, 3), (11, 14))],
+    [(9, 1, (0, 13), (11, 13)), (10, 1, (29, 30), (10, 12)), (10, 25, (2, 3), (11, 14))],
 )
 def test_daily_failures_are_spared_but_fill_no_store(level, failing_of_50, failures_days, results_days):
     """Ten thousand daily orders with payloads of 10 kB and results of 2 kB, and the default limit, divided by 200."""
@@ -229,9 +229,7 @@ def test_daily_failures_are_spared_but_fill_no_store(level, failing_of_50, failu
 
 
 @pytest.mark.parametrize("limit", [{"occurrences_max": 10}, {"job_bytes_max": 10_000}, {"job_bytes_max": 50_000}])
-@pytest.mark.parametrize(
-    ("level", "gives_up", "is_kept"), [(LEVEL, False, True), (LEVEL, True, False), (9, False, False)]
-)
+@pytest.mark.parametrize(("level", "gives_up", "is_kept"), [(10, False, True), (10, True, False), (9, False, False)])
 def test_failure_is_spared_until_it_is_given_up(limit, level, gives_up, is_kept):
     store = Orders(level, **limit)
     key = store.order(payload=2_000, fails=True)
@@ -247,7 +245,7 @@ def test_failure_is_spared_until_it_is_given_up(limit, level, gives_up, is_kept)
 
 
 def test_failures_beyond_half_give_way_to_results():
-    store = Orders(occurrences_max=10)
+    store = Orders(10, occurrences_max=10)
     failures = store.orders(10, payload=10, fails=True)
     results = store.orders(20)
     assert store.kept(failures) == failures[-5:] and store.kept(results) == results[-5:]

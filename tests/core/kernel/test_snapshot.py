@@ -134,7 +134,7 @@ def test_rows_are_immutable() -> None:
     rows = [
         *machine.sessions("t", "", 10),
         *machine.leases("t", "", "", 10),
-        *machine.live_records("t", "", "", 10),
+        *machine._records.page("t", "", "", 10, None),
         *machine.events_from(machine.first_revision(), 10),
     ]
     assert len({type(row) for row in rows}) == 4

@@ -125,14 +125,14 @@ async def test_list_across_many_tenants_pages_and_yields(tmp_path: Path, monkeyp
         assert (await refused(stubs.job.ListJobs(foreign, timeout=DEADLINE_S))).reason == "PAGE_TOKEN_INVALID"
 
         order = list[str]()
-        scan = Machine.walk_occurrences
+        scan = Machine.walk_live
 
         def noting(*arguments: object, **options: bool) -> object:
             order.append("scan")
             asyncio.get_running_loop().call_soon(order.append, "other work")
             return scan(*arguments, **options)
 
-        monkeypatch.setattr(Machine, "walk_occurrences", noting)
+        monkeypatch.setattr(Machine, "walk_live", noting)
         local = job_pb2.ListOccurrencesRequest(consistency="CONSISTENCY_LOCAL")
         await stubs.job.ListOccurrences(local, timeout=DEADLINE_S)
         assert order == ["scan", "other work"] * len(tenants)

@@ -56,7 +56,7 @@ def test_work_behind_a_backoff_names_the_remedies(name, concurrent_max):
     fleet.define(name, **fleet.spec | {"concurrent_max": concurrent_max, "retry": retry})
     fleet.add(name, 3)
     job = fleet.machine.job("t", name)
-    newest = next(row for row in fleet.machine.walk_occurrences("t", name) if not row.ended_ms)
+    newest = next(row for row in fleet.machine.walk_live("t", name) if not row.ended_ms)
     assert fleet.machine.waits_for(newest).cause is WaitCause.OVERLAP
     later_ms = fleet.now_ms + 61_000
     check = HealthCheck(fleet.machine, mock.Mock(now_ms=lambda: later_ms, wall_ms=lambda: EPOCH_MS + later_ms))
