@@ -11,6 +11,7 @@ from unittest import mock
 from sidecar.consensus import compaction
 from sidecar.consensus.sealed import copies, database, keeper, scrub
 from sidecar.core.coordination import records
+from sidecar.core.jobs import sealing
 from sidecar.core.kernel import sealed
 from sidecar.proposer import proposer
 
@@ -40,6 +41,7 @@ _PRESSURE: Choices = {
     (sealed, "WANTED_MAX"): (1, 3, None),
     (records, "SEALED_PER_SLICE"): (1, 4, None),
     (records, "SEALED_BYTES_PER_SLICE"): (200, None),
+    (sealing, "RECORDS_PER_SLICE"): (2, None),
     (scrub, "STEPS_PER_TURN"): (2, None),
     (scrub, "REST_FACTOR"): (0.5, 1),
     (scrub, "PASS_GAP_MIN_S"): (0.3, 1.5),

@@ -10,6 +10,7 @@ import logging
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass, replace
+from functools import partial
 from typing import TYPE_CHECKING
 
 from chaos.sim import sealed_sizes, thresholds
@@ -434,7 +435,7 @@ class Simulation:
                 jobs = None if self.checker is None else self.checker.jobs
                 for process in processes:
                     if jobs is not None:
-                        jobs.compare("world", process.machine)
+                        process.read_whole(partial(jobs.compare, "world", process.machine))
                 return
             counts = next((each for each in leftovers if each), counts)
         self.world.checkers.violation("leak", "world", f"40 s after the last agent had gone: {counts}")

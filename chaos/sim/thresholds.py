@@ -83,6 +83,7 @@ CONSTANTS = {
     "extensions.notifications.webhooks.RETRY_FOR_MS": 10_000,
     "extensions.notifications.webhooks.SPARED_MAX": 2,
     "extensions.notifications.webhooks.TEXT_MAX": 10,
+    "jobs.bundles.CHUNK_BYTES": 1_000,
     "jobs.definitions.REMEMBERED_MAX": 2,
     "jobs.limits.limit_queues.WAITING_MAX": 3,
     "jobs.limits.shared_limits.SHARED_LIMITS_MAX": 3,
@@ -115,6 +116,9 @@ CONSTANTS = {
     "jobs.runs.ends.TIMELINE_ERROR_MAX": 10,
     "jobs.runs.spent_effects.SHORTENED_PER_APPLY_MAX": 2,
     "jobs.runs.replica_health.HANDLERS_MAX": 8,
+    "jobs.sealing.GROUPS_PER_SLICE": 2,
+    "jobs.sealing.LARGE_BYTES": 3_000,
+    "jobs.sealing.RECENT_MAX": 6,
     "jobs.steps.LOST_NAMES_MAX": 2,
     "jobs.sweeps.ROWS_PER_SLICE": 4,
     "jobs.tombstones.DEFINITIONS_MAX": 2,
@@ -162,6 +166,7 @@ LOWEST = {
     "extensions.access.audit.ALL_PARTITIONS_MAX": 8,  # the log must hold one entry with all its objects
     "extensions.budgets.budgets.BUDGETS_MAX": 2,  # a budget and its parent
     "extensions.notifications.blocked_jobs.LONG_WAIT_MS": 500,  # it is also the interval of a check, which needs a tick
+    "jobs.bundles.CHUNK_BYTES": 200,  # smaller chunks take the same path, and make a run slow
     "jobs.runs.backoff.UNPROVEN_MAX_MS": 1_000,  # it also caps the delay, which starts at a second
     "jobs.runs.call_log.OCCURRENCE_BYTES_MAX": 3_000,  # it must hold one call with its traceback
     "jobs.runs.deaths.GAP_MS": 8_000,  # a replica must have time to start and to expire

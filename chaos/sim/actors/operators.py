@@ -612,7 +612,7 @@ class Operator(Agent):
         """Read from the state machine of the operator's sidecar. Return None if the sidecar does not respond."""
 
         def sidecar_call(process: CoreProcess, done: Callable[[Any], None]) -> None:
-            done(read(process.machine))
+            done(process.read_whole(lambda: read(process.machine)))
 
         sidecar_host = self._sidecar_host
         found = yield lambda done: self._send(sidecar_host, sidecar_call, 200, done)

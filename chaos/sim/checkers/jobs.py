@@ -911,7 +911,8 @@ class JobChecker:
                     if known is None or known.state != state:
                         was = "is not in the history" if known is None else f"was {known.state}"
                         self.violation("outcome-changed", host, f"{job} {row.due_ms} is {state}, and {was}")
-        kept = machine.counts()["occurrences"]
+        sealed = sum(count for history in machine.sealed_histories.values() for _, count in history.counts)
+        kept = machine.counts()["occurrences"] + sealed
         if rows != kept:
             self.violation("history", host, f"{rows} occurrences can be listed, {kept} are kept")
         for key, model in self.jobs.items():
@@ -940,6 +941,7 @@ class JobChecker:
         # A long history shrinks over several applies, and asks for the next one within a slice.
         has_tick_soon = (machine.next_deadline_ms() or math.inf) <= machine.stamp.cluster_ms + sweeps.SLICE_MS
         is_shrinking = machine.level >= 7 and most > long_histories.ORDINARY_ROWS and has_tick_soon
+        is_shrinking |= key in machine.sealed_histories  # The leader does that, and no surplus may be left at the end.
         if most > model.spec.history_count and not is_shrinking:
             self.violation("history", host, f"job {key[1]} keeps {dict(ended)}, and {model.spec.history_count} of each")
 

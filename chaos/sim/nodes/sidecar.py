@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from typing import Any
+from functools import partial
+from typing import Any, TypeVar
 
 import msgspec
 
@@ -15,13 +16,16 @@ from chaos.sim.nodes.services import Services
 from chaos.sim.nodes.versions import Version, load_current, mirror
 from chaos.sim.profiles import Shape
 from chaos.sim.world.disk import SimLogStore
+from chaos.sim.world.whole_views import WholeView
 from chaos.sim.world.world import Host
 from sidecar.consensus.ports import Role
 from sidecar.core.commands import AnyCommand, Command, Limits, OpenSession, Request, RequestKey
+from sidecar.core.jobs.bundles import Kept
 from sidecar.core.kernel.events import Event
 from sidecar.core.kernel.identity import Author
 from sidecar.core.kernel.results import Reason, Rejected, Result
 from sidecar.core.machine import Machine
+from sidecar.duties.history import HistoryDuty
 from sidecar.proposer import Done, Failed, Outcome, Proposer
 from sidecar.proposer.batches import Batch
 
@@ -29,7 +33,10 @@ TENANT = "sim"
 TENANTS = (TENANT, "two")
 # The probes for convergence have their own tenant, because operators may leave a session quota on the others.
 PROBE_TENANT = "probe"
+_READ_US = 30_000
 _DIGEST_EVERY = 16  # log entries between digests; a digest is expensive because it encodes the whole state
+
+T = TypeVar("T")
 
 
 class Alarm:
@@ -86,6 +93,8 @@ class CoreProcess(NodeProcess):
         if host.world.shape.application != "core" or host.world.shape.key_users:
             settings = self._version.SchedulerSettings(nodes=len(host.world.hosts))
             duties.append(self._version.Scheduler(*parts, settings))
+            if self._version is load_current():
+                duties.append(HistoryDuty(self.proposer, host.clock, self._node.is_current_leader, self._read_slowly))
         for duty in duties:
             duty.attach(Alarm(host, duty.poll).set)
 
@@ -97,6 +106,16 @@ class CoreProcess(NodeProcess):
         # With wrong disks, a restored cluster can meet its predecessor, which has another epoch.
         epoch = f"-{self._world.epoch_us}" if shape.wrong_disks else ""
         return (f"{host.name}-{host.life}{epoch}",) if has_identity and self._version.level >= 3 else ()
+
+    def read_whole(self, read: Callable[[], T]) -> T:
+        """Run a read of the machine that may need sealed work."""
+        if self.database is None:
+            return read()
+        return self.machine.read_with(WholeView(self.machine.sealed, self.database.find_file), read)
+
+    def _read_slowly(self, read: Callable[[], Any], done: Callable[[Any], None]) -> None:
+        """Deliver the result of a read late, so that it can be outdated."""
+        self._host.after(_READ_US, partial(done, self.read_whole(read)))
 
     def _attach(self, host: Host) -> None:
         self.proposer.attach(self._node, self._runner.wake, Alarm(host, self.proposer.poll).set)
@@ -155,7 +174,7 @@ class CoreProcess(NodeProcess):
         batch = self._batch
         self._batch = []
         items = len(msgspec.msgpack.decode(payload, type=Batch[AnyCommand]).items)
-        self._checker.on_apply(self._host.name, index, items, batch, self.machine)
+        self.read_whole(partial(self._checker.on_apply, self._host.name, index, items, batch, self.machine))
         if self._version is load_current() and self._node.mismatches.index:
             self._world.checkers.violation("mismatch", self._host.name, self._node.mismatches.describe())
 
@@ -256,7 +275,13 @@ class CoreProcess(NodeProcess):
         probes = len(self.machine.sessions(PROBE_TENANT, "", 1_000))
         empty = ("holders", "waiters", "pending", "runs", "workers")
         left = {name: counts[name] for name in empty} | {"sessions": counts["sessions"] - probes}
-        left["pending"] -= self._count_paused_work() if left["pending"] else 0
+        left["pending"] -= self.read_whole(self._count_paused_work) if left["pending"] else 0
+        left["sealed occurrences beyond a history count"] = sum(
+            max(0, min(count, self.machine.count_beyond(job, state)))
+            for job, history in self.machine.sealed_histories.items()
+            for (state, kept), count in history.counts
+            if kept is Kept.COUNTED
+        )
         left["unanswered"] = len(self.unanswered)
         left |= self.database.count_leftovers() if self.database else {}
         return {name: count for name, count in left.items() if count}

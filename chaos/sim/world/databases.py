@@ -116,10 +116,14 @@ class SimDatabase:
         file = self._open()
         with self._step("purge", needs_space=False):
             file.purged = Moment(max(file.purged.written, moment.written), max(file.purged.now_ms, moment.now_ms))
-            removed = sorted(file.find_removed(moment) & file.rows.keys())
+            removals = sorted((r.removes, r.serial) for r in file.rows.values() if r.removes)
+            pairs = [pair for pair in removals if pair[1] <= moment.written][: product.DELETED_ROWS]
+            for removed, _ in pairs:
+                file.rows.pop(removed, None)
             ended = [serial for _, serial in sorted((r.until_ms, r.serial) for r in file.rows.values())]
             ended = [serial for serial in ended if file.rows[serial].until_ms <= moment.now_ms]
-            return self._delete(file, removed, "removed rows purged") or self._delete(file, ended, "ended rows purged")
+            has_removed = self._delete(file, [removal for _, removal in pairs], "removed rows purged")
+            return has_removed or self._delete(file, ended, "ended rows purged")
 
     def _delete(self, file: DatabaseFile, serials: list[int], situation: str) -> bool:
         for serial in serials[: product.DELETED_ROWS]:
@@ -145,7 +149,8 @@ class SimDatabase:
         else:
             rows = [r for r in rows if query.start <= r.key < query.stop and (r.is_flagged or not query.only_flagged)]
         rows.sort(key=lambda row: row.key, reverse=query.is_descending)
-        return self._read(rows, query.limit or len(query.keys) + 1, product.FOUND_BYTES)
+        found = self._read(rows, query.limit or len(query.keys) + 1, product.FOUND_BYTES)
+        return Found(sorted(found.rows, key=lambda row: row.key), found.is_complete)
 
     def read_block(self, moment: Moment, after: int) -> list[Row]:
         rows = [row for row in self._open().list_visible(moment) if row.serial > after]

@@ -41,7 +41,8 @@ NOT_DRAWN = {
         *_OVERHEAD_BYTES *.ROW_BYTES *.OUTCOME_RESERVE_BYTES *.step_space.HEADROOM_PART *.tenants.RESERVE_PART
         *.estimates.DEFAULT_PART *.spending.SPARE_PART *.call_log.STEP_BYTES_PART *.event_history._EVICTED_PART
         *.WARNING_PERCENT *.RECOVERY_PERCENT *.long_histories.FULL_PERCENT *.occurrences.REPORT_WAIT_DIVISOR
-        *.erasure.EVENTS_PER_ROW *.record_space.EFFECTS_PART *.record_space.*NEW_KEY_*
+        *.erasure.EVENTS_PER_ROW *.record_space.EFFECTS_PART *.record_space.*NEW_KEY_* *.sealing._RECORD_BYTES
+        *.ledger._ROW_BYTES
     """,
     "the length of a delay or of a window": """
         *.HELD_RETRY_DELAY_MAX_MS *_RETRY_DELAY_MS *.records.RETAINED_MS *.tenants.QUIET_MS *.budgets.SKEW_MS
@@ -51,10 +52,12 @@ NOT_DRAWN = {
         *.backoff.START_SLACK_MS *.jobs.AHEAD_MS *.webhooks.DROPS_SHOWN_MS *.shared_limits.AHEAD_MS *.BEAT_MS
         *.crashes.*_MS *.CRASH_BEAT_MS *.election_alerts.QUIET_MS *.records.SEALING_SLICE_MS
     """,
-    "a bound on what only reads use": "*.election_index.TURNED_AWAY_MAX",
+    "a bound on what only reads use": "*.election_index.TURNED_AWAY_MAX history_reads.*",
     "a promise on which the retries of the actors rely": "request_retention_ms request_retention_min_ms",
     "the default of a limit": "kernel.commands.LIVE_*_MAX kernel.commands.UNLIMITED",
-    "a batch size of sealed rows, which sealed_sizes.py draws": "kernel.sealed.*_MAX *.records.SEALED_*PER_SLICE",
+    "a batch size of sealed rows, which sealed_sizes.py draws": """
+        kernel.sealed.*_MAX *.records.SEALED_*PER_SLICE *.sealing.RECORDS_PER_SLICE
+    """,
     "a part of each profile's shape": "starts_per_second_max",
 }
 # Tests and golden scenarios, with the thresholds that their requests cross. Seeds must cross all others.

@@ -134,9 +134,9 @@ async def test_write_during_a_scan_shows(cluster, assessed, monkeypatch):
 
     refresh = operations.Overviews._refresh
 
-    async def arrive(self):
+    async def arrive(self, caller):
         is_written.set()
-        await refresh(self)
+        await refresh(self, caller)
 
     monkeypatch.setattr(operations.Overviews, "_scan_budgets", linger)
     earlier = asyncio.create_task(overview(cluster))
