@@ -28,4 +28,6 @@ def describe_status(occurrence: Occurrence) -> str:
         return "waiting for its budget"
     if state == "retrying" and reasons.parse(occurrence.reason).why is reasons.Why.DEFERRED:
         return "deferred"
+    if state == "retrying" and reasons.parse(occurrence.reason).why is reasons.Why.NO_SPACE:
+        return "waiting for space"
     return STATUSES.get(state, state)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from sidecar.core.jobs.reasons import NO_ACKNOWLEDGEMENT, ParsedReason, WaitCause, Why, parse, split_not_done
+from sidecar.core.jobs.reasons import NO_ACKNOWLEDGEMENT, ParsedReason, Store, WaitCause, Why, parse, split_not_done
 from sidecar.text.frozen.stored import who_deferred
 
 EFFECTS_MERGED = "identical effects merged"
@@ -17,6 +17,7 @@ WORDS: Mapping[Why | None, str] = {
     Why.RECORD_UNKNOWN: "its dedup record shows that the effect is in doubt",
     Why.STARTING_DEADLINE: "it could not start or continue within its starting deadline",
     Why.DEFERRED: "its handler deferred it",
+    Why.NO_SPACE: "it lacks space",
     Why.OVER_BUDGET: "its budget was exhausted",
     Why.REJECTED: "a reviewer rejected it",
     Why.NOT_APPROVED: "it was not approved in time",
@@ -58,6 +59,10 @@ WORDS: Mapping[Why | None, str] = {
 _DETAILS: Mapping[tuple[Why | None, str], str] = {
     (Why.STARTING_DEADLINE, WaitCause.NO_WORKER): "no worker served the job",
     (Why.STARTING_DEADLINE, WaitCause.TIME): "it was still delayed",
+    (Why.NO_SPACE, Store.EFFECTS): "records fill the disk, the memory, a limit or a quota: see `tenure status`",
+    (Why.NO_SPACE, Store.NEW_WORK): "new keys or triggers are rejected: see `tenure status`",
+    (Why.NO_SPACE, Store.STEPS): "its steps need more of limits_step_bytes_max, or of that quota",
+    (Why.NO_SPACE, Store.JOB_DATA): "its checkpoint or requests need more of limits_job_bytes_max, or of that quota",
     (Why.IN_DOUBT, "cancelled"): "cancelled",
     (Why.AT_MOST_ONCE, "stopped"): "its run was handed back",
     (Why.REPEAT, "succeeded"): "it has succeeded",

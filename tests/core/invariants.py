@@ -55,6 +55,8 @@ def check_waiting(row: Occurrence) -> None:
         assert row.waited, row
     if row.waited:
         assert row.state in WAITING, row
+    if row.shortage:
+        assert row.state is OccurrenceState.RETRYING, row
     if row.woken:
         assert row.attempt, row
 

@@ -499,6 +499,13 @@ docs/start/guarantees.md:
       - tests/chaos/emails/test_scenario.py::test_every_customer_gets_exactly_one_email
 
   - quotes:
+      - "Accepted work waits for space"
+    reading: A full store uses no attempt and repeats no email, and work that can never fit is held.
+    tests:
+      - tests/client/durable/test_full_stores.py::test_four_emails_wait_for_keys_to_leave
+      - tests/core/jobs/test_space_waits.py::test_write_that_can_never_fit_is_held
+
+  - quotes:
       - "A finished step is reused while its result is stored"
     reading: The model server charges once for each finished step, and a lost result repeats no effect.
     tests:

@@ -4,10 +4,13 @@ Rules
   * All records count against the operator's limits and quotas, and against the smallest voter's disk. Those that are
     not sealed (sealed_records.py) also count against the limits for memory.
   * No key is forgotten early, and no result is dropped. New keys are rejected instead. They leave an eighth of each
-    limit to decorated effects and to outcomes, so accepted work can finish.
+    limit to effects and to outcomes, so accepted work can finish. While they are rejected at a limit of the cluster, so
+    are triggers and backfills, whose effects would use up that eighth.
 """
 
 from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
 
 from msgspec.structs import replace
 
@@ -71,7 +74,22 @@ class RecordSpace:
         growths = (("record_bytes", growth), ("record_disk_bytes", on_disk), ("live_record_bytes", in_memory))
         return self._check(record.tenant, growths, is_new_key)
 
-    def _check(self, tenant: str, growths: tuple[tuple[str, int], ...], is_new_key: bool) -> Rejected | None:
+    def check_any(self, tenant: str, *, is_new_key: bool) -> Rejected | None:
+        """Return a rejection unless a record of any key could begin."""
+        return self._check(tenant, NEW_KEY_MAX.items(), is_new_key)
+
+    def check_new_work(self, tenant: str) -> Rejected | None:
+        refusal = self.check_any(tenant, is_new_key=True) if self._context.has(Feature.SPACE_WAITS) else None
+        # A quota keeps no eighth, and may be meant for a tenant whose jobs need no records.
+        return refusal if refusal and not dict(refusal.facts)["limit"].startswith("share of ") else None
+
+    def can_ever_fit(self, tenant: str, effects: Sequence[Record]) -> bool:
+        """Return whether one more record could begin if the store had only these."""
+        size_bytes = sum(map(size_of, effects))
+        own = {kind: size_bytes if kind.endswith("bytes") else len(effects) for kind in NEW_KEY_MAX}
+        return all(own[kind] + growth <= self._usage[kind].most(tenant) for kind, growth in NEW_KEY_MAX.items())
+
+    def _check(self, tenant: str, growths: Iterable[tuple[str, int]], is_new_key: bool) -> Rejected | None:
         limits = self._context.limits
         for kind, growth in growths:
             usage = self._usage[kind]

@@ -23,7 +23,8 @@ Rules
   * If the caller chose no retention, the record is kept for a month.
   * If the work was done but its result cannot be stored, the record is completed with an error that explains why. A
     later ``begin`` receives that error as a failure.
-  * Once an attempt has begun, there is always capacity for its error, or for a result of up to 4,096 bytes.
+  * Once an attempt has begun, there is always capacity for its error, or for a result of up to 4,096 bytes. An
+    effect's larger result may use an overdraft (tenants.py), because no replay can continue without it.
   * An expired record is invisible to all requests and reads from the exact millisecond of its expiry. If many records
     expire together, their rows are removed gradually, so that no apply takes long.
   * While the fleet or the tenant is killed, no attempt can begin. Attempts can still fail, and unfenced attempts can
@@ -84,6 +85,7 @@ from sidecar.core.coordination.record_space import RecordSpace
 from sidecar.core.coordination.sealed_records import Listing, Read, SealedRecords, can_seal
 from sidecar.core.coordination.sessions import Sessions
 from sidecar.core.coordination.switches import Switches
+from sidecar.core.coordination.tenants import RESERVE_PART, Tenants
 from sidecar.core.kernel.agenda import Rank
 from sidecar.core.kernel.context import Context
 from sidecar.core.kernel.deadlines import Deadlines
@@ -201,7 +203,7 @@ class Records(Part):
         self._sealed = SealedRecords(context)
         self.table = {(row.tenant, row.key): row for row in context.stored.rows(RECORDS)}
         # The remaining attributes are derived from the table.
-        self._space = RecordSpace(context)
+        self.space = RecordSpace(context)
         self.effects_total = 0
         keys_by_state: dict[RecordState, list[RecordKey]] = {state: [] for state in RecordState}
         self._running: dict[str, dict[RecordKey, None]] = {}
@@ -245,7 +247,9 @@ class Records(Part):
         # even if another caller has completed the work.
         return self._stale_fence(command.tenant, command.fence_lease, command.fence_token)
 
-    def begin(self, command: BeginRecord, earlier_tries: int = 0, first_key: str = "") -> RecordBegun | Rejected:
+    def begin(
+        self, command: BeginRecord, earlier_tries: int = 0, first_key: str = "", *, is_effect: bool = False
+    ) -> RecordBegun | Rejected:
         """Begin an attempt, or return the known outcome. A new attempt gets a number above ``earlier_tries``."""
         if refusal := self.check_caller(command):
             return refusal
@@ -254,15 +258,16 @@ class Records(Part):
             return reject_other_payload()
         if record is not None and record.state is not RecordState.RETRYABLE:
             return self.answer_from(record)
-        return self._begin_attempt(command, record, earlier_tries, first_key)
+        is_accepted = command.placement.decorated or (is_effect and self._context.has(Feature.SPACE_WAITS))
+        return self._begin_attempt(command, record, earlier_tries, first_key, is_accepted)
 
     def _begin_attempt(
-        self, command: BeginRecord, before: Record | None, earlier_tries: int, first_key: str
+        self, command: BeginRecord, before: Record | None, earlier_tries: int, first_key: str, is_accepted: bool
     ) -> RecordBegun | Rejected:
         """Store a new running attempt. ``before`` is the key's retryable record, or None for a new key."""
         new_rows = 0 if before is not None and before.is_counted else 1
-        is_new_key = before is None and not command.placement.decorated
-        refusal = self._space.check_rows(command.tenant, new_rows, is_new_key=is_new_key)
+        is_new_key = before is None and not is_accepted
+        refusal = self.space.check_rows(command.tenant, new_rows, is_new_key=is_new_key)
         if refusal is not None:
             return refusal
 
@@ -333,7 +338,7 @@ class Records(Part):
         )
         # No work belongs to the record. Completing it at once starts its retention.
         record = self._with_outcome(record, RecordState.COMPLETED)
-        refusal = self._space.check_rows(tenant, 1, is_new_key=True)
+        refusal = self.space.check_rows(tenant, 1, is_new_key=True)
         refusal = refusal or self._check_capacity(record, is_new_key=True)
         if refusal is None:
             self._put(record)
@@ -430,6 +435,8 @@ class Records(Part):
 
         ended = self._with_outcome(record, RecordState.COMPLETED, result=command.result)
         refusal = self._check_capacity(ended)
+        if refusal and record.effect is not None and self._context.has(Feature.SPACE_WAITS):
+            refusal = self._context.part(Tenants).overdraw(RESERVE_PART, lambda: self._check_capacity(ended))
         if refusal is not None:
             return refusal
         return RecordCompleted(already_completed=False, revision=self._store_report(ended, command))
@@ -860,7 +867,7 @@ class Records(Part):
         size_bytes = size_of(record) + extra
         removed = 0
         facts = {"is_new_key": is_new_key, "is_sealed": can_seal(record)}
-        while refusal := self._space.check_bytes(record, size_bytes, replaced_bytes, **facts):
+        while refusal := self.space.check_bytes(record, size_bytes, replaced_bytes, **facts):
             if removed >= FORGOTTEN_PER_TICK_MAX and self._context.has(Feature.SEALED_ROWS):
                 break
             removed += 1
@@ -895,7 +902,7 @@ class Records(Part):
     def _count(self, record: Record, sign: int) -> None:
         self.effects_total += sign * (record.effect is not None)
         if record.is_counted:
-            self._space.count(record, sign)
+            self.space.count(record, sign)
         self._old_results.count(record, sign)
         self._old_retention.count(record, sign)
 

@@ -2,8 +2,9 @@
 
 Rules
   * The values in ``Limits`` apply to the whole cluster. A tenant may have a quota (``Quotas``) for each kind of
-    resource, and never exceeds it. A tenant without a quota may use whatever the other tenants leave, unless the
-    kind has a built-in quota.
+    resource. A tenant without a quota may use whatever the other tenants leave, unless the kind has a built-in quota.
+  * Only an *overdraft* exceeds a quota, by a fixed part of it, and it may exceed the cluster's limit likewise. Due
+    times and one waiting run at a time get an eighth (jobs/runs/space_waits.py). The results of effects get a quarter.
   * Each limit has an extra reserve of 25% for small tenants. When the limit is reached, a tenant may still grow while
     it uses less than a quarter of the remaining reserve. One tenant that fills a limit therefore does not block the
     others, and many small tenants fit into the reserve.
@@ -15,7 +16,8 @@ Rules
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
+from typing import TypeVar
 
 import msgspec
 
@@ -27,9 +29,12 @@ from sidecar.core.kernel.part import Handlers, Part
 from sidecar.core.kernel.results import Done, Reason, Rejected
 from sidecar.core.kernel.snapshot import Saved, Table, Value
 
+T = TypeVar("T")
+
 # Each cluster limit has an extra reserve for small tenants, whose size is the limit divided by this number. A tenant
 # may draw on the reserve while its total usage is at most the unused reserve divided by this number.
 RESERVE_PART = 4
+OVERDRAFT_PART = 8
 # The most tenants for which the time of their last run start is stored.
 RANKS_MAX = 1_000
 
@@ -233,10 +238,11 @@ class Usage:
 
     def _allows(self, tenant: str, used: int, total: int) -> bool:
         quota = self._tenants.quota(tenant, self.kind)
-        if quota is not None and used > quota:
+        part = self._tenants.overdraft_part
+        if quota is not None and used > quota + (part and quota // part):
             return False
         limit = self.limit
-        if total <= limit:
+        if total <= limit + (part and limit // part):
             return True
         # The cluster's limit is exceeded, so only the reserve for small tenants is left.
         return self._tenants.fairness_enabled and fits_reserve(limit, total, used)
@@ -299,6 +305,7 @@ class Tenants(Part):
         self._last_rank = len(self._ranks)
         # Derived: each part reports its own usage to these counters.
         self.usage = {kind: Usage(self, kind) for kind in KINDS}
+        self.overdraft_part = 0  # only within ``overdraw``
         self._update_event_quotas()
 
     def handlers(self) -> Handlers:
@@ -326,6 +333,13 @@ class Tenants(Part):
     def fairness_enabled(self) -> bool:
         """True if small tenants have a capacity reserve and tenants start runs round-robin."""
         return self._context.has(Feature.QUOTAS)
+
+    def overdraw(self, part: int, action: Callable[[], T]) -> T:
+        """Call ``action`` while each limit and quota is larger by itself divided by ``part``."""
+        self.overdraft_part = part
+        result = action()
+        self.overdraft_part = 0
+        return result
 
     def set_quotas(self, command: SetQuotas) -> Done:
         """Set a tenant's quotas. An empty list returns the tenant to the default quotas."""

@@ -93,6 +93,8 @@ def _grown_delay_ms(row: Occurrence, retry: Retry, command: FailRun) -> int:
     is_polling = requested_ms >= POLL_MIN_MS and command.delay_source in (DelaySource.UNKNOWN, DelaySource.HANDLER)
     if is_polling:
         return requested_ms
-    doubled_ms = DELAY_MIN_MS << min(row.deferrals_in_a_row - 1, DOUBLINGS_MAX)
-    longest_ms = max(BACKOFF_MAX_MS, retry.max_ms)
-    return max(requested_ms, min(doubled_ms, longest_ms))
+    return max(requested_ms, doubled_ms(row, max(BACKOFF_MAX_MS, retry.max_ms)))
+
+
+def doubled_ms(row: Occurrence, longest_ms: int) -> int:
+    return min(DELAY_MIN_MS << min(row.deferrals_in_a_row - 1, DOUBLINGS_MAX), longest_ms)

@@ -17,7 +17,7 @@ from sidecar.core.coordination.record_rows import ProgressKey
 from sidecar.core.jobs import reasons
 from sidecar.core.jobs.reasons import Why
 from sidecar.core.jobs.specification import JobSpec, Retry
-from sidecar.core.jobs.waits import ApprovalCause, ApprovalRequest, Wait
+from sidecar.core.jobs.waits import ApprovalCause, ApprovalRequest, Shortage, Wait
 from sidecar.core.kernel.costs import NOTHING, Cost
 from sidecar.core.kernel.levels import Feature, Since
 from sidecar.core.kernel.ordering import Key
@@ -103,7 +103,7 @@ STORED_ORDER = (
     "one_shot", "lost_allowance", "deferrals_in_a_row", "triggered_by", "by_operator", "reports_costs",
     "checkpoint_revision", "needs_paths", "asked", "forgotten", "spared", "result_type", "restarts", "restart_series",
     "succeeded_token", "handed_over", "outage_since_ms", "key_words", "capped_by_unconfirmed", "kept_payload",
-    "woken", "rejected_attempt", "is_follow_up", "has_fixed_deadline", "surplus", "stays",
+    "woken", "rejected_attempt", "is_follow_up", "has_fixed_deadline", "surplus", "stays", "shortage",
 )  # fmt: skip
 
 # A field keeps the position that a base class has given it. So ``Occurrence`` can declare its fields in any order.
@@ -168,7 +168,7 @@ class Occurrence(_InStoredOrder, frozen=True, kw_only=True, array_like=True, gc=
     # ---- waiting: when the next attempt may start --------------------------------------------------------------------
     # * Only a PENDING row is ``parked``.
     # * A row with a ``wait`` has ``waited``, and a row that has ``waited`` is PENDING or RETRYING.
-    # * Only a row that has started is ``woken``.
+    # * Only a row that has started is ``woken``. Only a RETRYING row has a ``shortage``.
 
     # The earliest start and the starting deadline, in cluster milliseconds. See ``has_deadline``.
     ready_ms: int
@@ -188,6 +188,8 @@ class Occurrence(_InStoredOrder, frozen=True, kw_only=True, array_like=True, gc=
     has_fixed_deadline: Annotated[bool, Since(Feature.LONG_DEFERRALS)] = False
     # True if a wake has come since the latest attempt started (retries.py).
     woken: Annotated[bool, Since(Feature.WAKES)] = False
+    # Set while the occurrence waits for space (runs/space_waits.py).
+    shortage: Annotated[Shortage | None, Since(Feature.SPACE_WAITS)] = None
     # The revision of the job for which the occurrence was approved, or 0.
     approved_revision: Annotated[int, Since(Feature.APPROVALS)] = 0
 
@@ -199,7 +201,7 @@ class Occurrence(_InStoredOrder, frozen=True, kw_only=True, array_like=True, gc=
     # The attempts that do not count, by how they ended (runs/ends.py).
     disturbed: Annotated[int, Since(Feature.LOST_WORKERS)] = 0  # the worker was stopped or lost
     handed_over: Annotated[int, Since(Feature.HAND_OVERS)] = 0  # a stopping worker handed it over
-    postponed: Annotated[int, Since(Feature.DEFERRALS)] = 0  # with a deferral
+    postponed: Annotated[int, Since(Feature.DEFERRALS)] = 0  # with a deferral, or for lack of space
     doubted: Annotated[int, Since(Feature.EFFECTS)] = 0  # with an effect in doubt
     asked: Annotated[int, Since(Feature.ACTION_APPROVALS)] = 0  # by asking for the approval of actions
     restarts: Annotated[int, Since(Feature.JOURNAL)] = 0  # with an immediate restart

@@ -55,6 +55,8 @@ Accepted work
     work that would be missed is held for review instead.
   * The occurrence of a one-shot job stays accepted work if the job's schedule changes. It is created even if the table
     is full, unless the job already has an unfinished one-shot occurrence.
+  * No queue of triggers makes a job miss a due time. In a full table, a due time uses an overdraft (tenants.py). Even
+    beyond that, it is created if its job has no unfinished or held occurrence.
   * An occurrence that ends without success keeps its payload and checkpoint, so that it can be retried (retries.py).
     So does a success with effects not done.
 
@@ -82,6 +84,7 @@ from sidecar.core.coordination.commands import SwitchMode
 from sidecar.core.coordination.record_rows import Record, RecordState
 from sidecar.core.coordination.restored import Restoration
 from sidecar.core.coordination.switches import WORDS, Switch, Switches, switched_off
+from sidecar.core.coordination.tenants import OVERDRAFT_PART
 from sidecar.core.jobs import deferrals, protection, reasons, sweeps, trigger_payloads
 from sidecar.core.jobs.commands import BackfillJob, SetClusterName, SettleDue, TriggerJob
 from sidecar.core.jobs.interfaces import JobListener, start_checks
@@ -269,6 +272,8 @@ class Occurrences(OccurrenceTable):
             payload = job.spec.payload
         if refusal := self._reserve(command.tenant, count=1, size=len(payload or b"")):
             return refusal
+        if not command.key and (refusal := self._records.space.check_new_work(command.tenant)):
+            return refusal
 
         due_ms = self._context.stamp.wall_ms
         sequence = self._context.revision + 1
@@ -330,6 +335,7 @@ class Occurrences(OccurrenceTable):
         if isinstance(job, Rejected):
             return job
         refusal = self._reserve(command.tenant, count=len(command.due_ms), size=0)
+        refusal = refusal or self._records.space.check_new_work(command.tenant)
         if refusal is not None:
             return refusal
 
@@ -351,7 +357,10 @@ class Occurrences(OccurrenceTable):
     def check_backfill(self, command: BackfillJob) -> Rejected | None:
         """Return the rejection that a backfill would get. This changes nothing."""
         job = self._find_backfillable(command)
-        return job if isinstance(job, Rejected) else self._check_reserve(command.tenant, len(command.due_ms))
+        if isinstance(job, Rejected):
+            return job
+        refusal = self._check_reserve(command.tenant, len(command.due_ms))
+        return refusal or self._records.space.check_new_work(command.tenant)
 
     def _find_backfillable(self, command: BackfillJob) -> Job | Rejected:
         job = self._find_startable(command.tenant, command.name)
@@ -599,9 +608,13 @@ class Occurrences(OccurrenceTable):
     def _may_exceed_capacity(self, job: Job, due_ms: int) -> bool:
         """Return whether an occurrence for this due time may be created although the table is full.
 
-        Only the occurrence of a one-shot job may exceed the capacity. A job can have only one such unfinished
-        occurrence, so the table stays bounded.
+        Beyond the overdraft, a job gets only one recurring and one one-shot occurrence, so the table stays bounded.
         """
+        if self._context.has(Feature.SPACE_WAITS):
+            key = (job.tenant, job.name)
+            is_idle = key not in self.open and self.longest_held(key) is None
+            if is_idle or self._tenants.overdraw(OVERDRAFT_PART, lambda: self._ensure_capacity(job.tenant)):
+                return True
         if not self.is_one_shot(job, due_ms):
             return False
         return not any(row.one_shot for row in self.special((job.tenant, job.name)))
@@ -962,6 +975,7 @@ class Occurrences(OccurrenceTable):
             spared=unknown and context.has(Feature.SAFE_REPEATS),
             parked=False,
             stays=False,
+            shortage=None,
             ended_ms=stamp.cluster_ms,
             ended_wall_ms=stamp.wall_ms,
             expires_ms=stamp.cluster_ms + age_ms,

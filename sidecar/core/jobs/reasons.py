@@ -69,6 +69,15 @@ class Why(StrEnum):
     EFFECTS_NOT_DONE = auto()
     # The occurrence waits after a deferral. The detail names the agent.
     DEFERRED = "not_now"
+    # The occurrence waits for space, or is held for lack of it. The detail is the ``Store``.
+    NO_SPACE = auto()
+
+
+class Store(StrEnum):
+    EFFECTS = auto()
+    STEPS = auto()
+    JOB_DATA = auto()  # checkpoints and requests for approval
+    NEW_WORK = auto()  # plain keys and triggers
 
 
 class EndCause(StrEnum):
@@ -102,6 +111,7 @@ class WaitCause(StrEnum):
     LIMIT = auto()
     START_RATE = "start rate"
     FREE_SLOT = "free slot"
+    SPACE = "no_space"
 
 
 SWITCHED: tuple[str, ...] = (Why.PAUSED, Why.DRAINING, Why.KILLED)

@@ -111,7 +111,7 @@ class Steps(Part):
         return occurrence in self._table or occurrence in self._journals
 
     def size_of(self, occurrence: ProgressKey) -> int:
-        return sum(map(_size, self._rows_of(occurrence)))
+        return sum(map(size_of_step, self._rows_of(occurrence)))
 
     def take_out(self, occurrence: ProgressKey) -> Saved:
         """Remove and return all rows of an occurrence that is about to be sealed."""
@@ -144,8 +144,8 @@ class Steps(Part):
         if step.not_stored and self._context.has(Feature.STEP_EVICTION):
             self._note_loss([step], run)
 
-        replaced_size = 0 if before is None else _size(before)
-        refusal = self._free_space(step.occurrence, _size(step) - replaced_size)
+        replaced_size = 0 if before is None else size_of_step(before)
+        refusal = self.check_growth(step.occurrence, size_of_step(step) - replaced_size)
         if refusal is None:
             self._put(step)
         return refusal
@@ -163,9 +163,9 @@ class Steps(Part):
             replaced = [before]
         else:
             replaced = []
-        growth = _size(page) - sum(map(_size, replaced))
+        growth = size_of_step(page) - sum(map(size_of_step, replaced))
         if growth > 0:
-            refusal = self._free_space(page.occurrence, growth)
+            refusal = self.check_growth(page.occurrence, growth)
             if refusal is not None:
                 return refusal
 
@@ -177,7 +177,7 @@ class Steps(Part):
         self._put(replace(page, ended_ms=first.ended_ms, revision=first.revision))
         return None
 
-    def _free_space(self, occurrence: ProgressKey, growth: int) -> Rejected | None:
+    def check_growth(self, occurrence: ProgressKey, growth: int) -> Rejected | None:
         """Return a rejection unless ``growth`` bytes fit, in place of the steps of the history."""
         tenant, job, _, _ = occurrence
         refusal = self._space.check_job(tenant, job, growth)
@@ -271,17 +271,17 @@ class Steps(Part):
             # All steps of an occurrence share one copy of its key, which saves 250 bytes for each.
             step = replace(step, occurrence=next(iter(steps.values())).occurrence)
         before = steps.get(step.key)
-        replaced_size = 0 if before is None else _size(before)
-        self._space.grow(step.occurrence, _size(step) - replaced_size)
+        replaced_size = 0 if before is None else size_of_step(before)
+        self._space.grow(step.occurrence, size_of_step(step) - replaced_size)
         steps[step.key] = step
 
     def _remove(self, steps: list[StoredStep]) -> None:
         for step in steps:
             unindex(self._table_for(step), step.occurrence, step.key)
             if self.uses_space(step.occurrence):
-                self._space.grow(step.occurrence, -_size(step))
+                self._space.grow(step.occurrence, -size_of_step(step))
             else:
-                self._space.remove(step.occurrence, _size(step))
+                self._space.remove(step.occurrence, size_of_step(step))
 
     def _table_for(self, step: StoredStep) -> dict[ProgressKey, dict[str, StoredStep]]:
         return self._journals if step.page else self._table
@@ -305,6 +305,6 @@ def _first_saved(steps: list[StoredStep]) -> StoredStep:
     return min(steps, key=lambda step: (step.ended_ms, step.revision))
 
 
-def _size(step: StoredStep) -> int:
+def size_of_step(step: StoredStep) -> int:
     texts = (step.key + step.name + step.detail + step.not_stored).encode()
     return STEP_OVERHEAD_BYTES + len(texts) + len(step.result or b"")

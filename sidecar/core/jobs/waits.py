@@ -1,4 +1,4 @@
-"""The reason why an occurrence must wait: a budget, an approval, or both. It is stored in the occurrence's row."""
+"""The reasons why an occurrence must wait: a budget, an approval, or space. They are stored in the occurrence's row."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ from typing import NamedTuple
 
 import msgspec
 
+from sidecar.core.jobs.reasons import Store
 from sidecar.core.jobs.specification import Decision
 from sidecar.core.kernel.costs import NOTHING, Cost
 from sidecar.core.kernel.ordering import Key
@@ -49,6 +50,14 @@ class Wait(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
             return False
         tenant, _ = self.budget
         return not tenant
+
+
+class Shortage(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """A write that a full store has rejected (runs/space_waits.py)."""
+
+    store: Store
+    size_bytes: int = 0
+    since_ms: int = 0  # when the occurrence started to wait
 
 
 class Waiter(NamedTuple):

@@ -3,6 +3,8 @@
 Features that level 10 lacks
   * SEALED_ROWS: all records are in memory, where each expiry emits an event. No limit follows the disk. When the bytes
     run out, one request removes expired records and drops results until it fits, however many that takes.
+  * SPACE_WAITS: a full store's rejection uses an attempt, and nothing has an overdraft. Only decorated effects use the
+    last eighth of the records, triggers without a key ignore that limit, and a full table misses any due time.
 
 Dropped results
   * The key stays. Only a large result of a plain key with the default retention is dropped, once it is a day old.

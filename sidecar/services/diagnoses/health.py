@@ -111,7 +111,7 @@ class HealthCheck:
             found = [losing, *(each for each in found if each.cause != JobCause.JOB_CAUSE_WAITING)]
         by_urgency = [*holds, *self._check_clock(job), *found]
         first, *rest = by_urgency
-        is_deferred = waiting is not None and waiting.is_deferred and not waiting.wait
+        is_deferred = waiting is not None and (waiting.is_deferred or waiting.shortage) and not waiting.wait
         if is_deferred:
             first = first._replace(postponed=waiting)
         return [first, *(each for each in rest if each.troubled)]

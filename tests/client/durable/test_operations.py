@@ -121,7 +121,8 @@ async def test_full_record_store_fails_run_even_if_caught(folder, style, mail):
 
     node = sidecars.one(folder, limits_records_max=10)
     async with running(node) as address, triggered(address, style.handler(handler)) as job:
-        assert "RECORDS_FULL" in (await job.reaches("FAILED")).error
+        held = await job.reaches("UNKNOWN")
+        assert (held.held, held.reason, "RECORDS_FULL" in held.error) == (True, "no_space: effects", True)
     assert 0 < len(mail.received) == len(set(mail.received)) <= 10
 
 

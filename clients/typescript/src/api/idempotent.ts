@@ -6,7 +6,7 @@ import { isPlainObject } from "../base/codec/json.js";
 import { identify } from "../base/codec/keys.js";
 import { quoted } from "../base/descriptions.js";
 import { type Duration, toMs } from "../base/durations.js";
-import { AgentClosed, NotFound, RecordMismatch, SessionLost } from "../base/errors.js";
+import { AgentClosed, LimitReached, NotFound, RecordMismatch, SessionLost } from "../base/errors.js";
 import { BeginOutcome, OwnerLossPolicy } from "../base/generated/tenure/v1/dedup_pb.js";
 import type { Logger } from "../base/log.js";
 import { withOwnModules } from "../base/own-modules.js";
@@ -111,12 +111,17 @@ export function idempotent<A extends unknown[], T>(
     const { key } = identity;
     let { fingerprint } = identity;
     const session = await connection.session();
+    // A full store's rejection keeps the caller's run from succeeding, until the call is made again.
+    const run = currentContext();
+    const rejection = `idempotent ${key}`;
+    if (run?.durable) durable().attach(run).forget(rejection);
     const waitUntil = performance.now() + waitMs;
     for (;;) {
       const wait = Math.ceil(Math.min(Math.max(waitUntil - performance.now(), 0), WAIT_MAX_MS));
       const request = { key, fingerprint, ownerLoss, retentionMs, waitMs: BigInt(wait), ...place?.fields };
       const timeoutMs = wait ? wait + ANSWER_MS : undefined;
       const begun = await session.call("beginRecord", request, { timeoutMs, startsWork: true }).catch(async (error) => {
+        if (run && error instanceof LimitReached) durable().attach(run).reject(rejection, error);
         const stored = error instanceof RecordMismatch ? await findMatching(session, identity) : undefined;
         if (!stored || Buffer.from(stored).equals(fingerprint)) throw error;
         fingerprint = stored;

@@ -141,7 +141,8 @@ class Actions(JobListener):
         size = sum(each.size for each in requests)
         if self._occurrences.table[row_key(row)].kept_payload is None:
             size += len(row.kept_payload or b"")
-        if self._occurrences.free_bytes_for(row.tenant, size) is not None:
+        # With SPACE_WAITS, the run has reserved the space (runs/ends.py).
+        if not self._context.has(Feature.SPACE_WAITS) and self._occurrences.free_bytes_for(row.tenant, size):
             return "the arguments do not fit into job_bytes_max; raise that limit or the tenant's quota, and retry"
 
         self._store_requests(row, requests)

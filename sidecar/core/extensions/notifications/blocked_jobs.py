@@ -220,6 +220,8 @@ class BlockedJobs(JobListener):
         elif has_dropped_others:
             if waiting:
                 why = str(waiting)
+            elif row.shortage:
+                why = "it waits for space"
             elif row.is_deferred:
                 why = "it is deferred"
             else:
@@ -232,7 +234,7 @@ class BlockedJobs(JobListener):
             return True
         if self._occurrences.is_disabled(row):
             return True
-        if row.is_deferred:
+        if row.is_deferred or row.shortage:
             return False
         is_retry = row.attempt > 0
         if is_retry:

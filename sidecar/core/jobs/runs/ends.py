@@ -39,6 +39,9 @@ Rules
     An attempt is also restarted if other occurrences were first with all of its requests (job_scope.py).
   * A success counts the effects that are not done in its reason: those that are retryable or failed, and those that
     were approved and never tried. An operator can retry such a success (retries.py).
+  * An attempt that ends after a full store has rejected its write does not count, and the occurrence waits
+    (space_waits.py). That also overrides a success and a final failure, because the handler may have caught the
+    rejection. Only a rejected step or page is never raised to a handler. An at-most-once occurrence is held instead.
   * Retryable failures and timeouts count against the replica (replica_health.py), unless the occurrence is held.
 
 Terms
@@ -75,7 +78,7 @@ from sidecar.core.jobs.occurrence_rows import (
     progress_key,
 )
 from sidecar.core.jobs.occurrences import Occurrences
-from sidecar.core.jobs.reasons import EndCause, Why
+from sidecar.core.jobs.reasons import EndCause, Store, Why
 from sidecar.core.jobs.runs.backoff import Backoff
 from sidecar.core.jobs.runs.commands import (
     AcknowledgeInterrupt,
@@ -90,9 +93,11 @@ from sidecar.core.jobs.runs.crashes import Crashes
 from sidecar.core.jobs.runs.job_scope import JobScope
 from sidecar.core.jobs.runs.replica_health import ReplicaHealth
 from sidecar.core.jobs.runs.rows import Run, RunEnd
+from sidecar.core.jobs.runs.space_waits import SpaceWaits
 from sidecar.core.jobs.runs.table import Runs, run_not_found
 from sidecar.core.jobs.runs.workers import Workers
 from sidecar.core.jobs.specification import Delivery, HolderLoss
+from sidecar.core.jobs.waits import Shortage
 from sidecar.core.kernel.agenda import Rank
 from sidecar.core.kernel.context import Context
 from sidecar.core.kernel.costs import NOTHING, Causes, Cost
@@ -117,6 +122,8 @@ DISTURBED_TOTAL_MAX = 100
 DISTURBED_WAIT_MS = 1_000
 # Restarts have no delay, so this limit keeps a faulty client from running an occurrence in a tight loop.
 RESTARTS_MAX = 25
+CAUGHT_REJECTION = "the handler returned after a full store had rejected its effect or checkpoint"
+_IN_EVERY_REPORT = ("tenant", "session", "run", "token", "spent", "in_doubt", "causes")
 
 
 class RunEnds(JobListener):
@@ -134,6 +141,7 @@ class RunEnds(JobListener):
         self._health = context.part(ReplicaHealth)
         self._backoff = context.part(Backoff)
         self._crashes = context.part(Crashes)
+        self._space = context.part(SpaceWaits)
         # The deadlines of runs, keyed by each run's fencing token.
         self._deadlines = context.agenda.kind(Rank.RUN, self._due_ms, self._on_deadline)
         for run in self._runs.table.values():
@@ -161,6 +169,10 @@ class RunEnds(JobListener):
         run = self._runs.held_by(command)
         if isinstance(run, Rejected):
             return run
+        if run.shortage and run.shortage.store is not Store.STEPS:
+            shared = {name: getattr(command, name) for name in _IN_EVERY_REPORT}
+            self.fail(FailRun(**shared, error=CAUGHT_REJECTION, retryable=True))
+            return Done(revision=self._context.revision)
         end = RunEnd(
             EndCause.SUCCEEDED,
             acknowledged=True,
@@ -181,7 +193,8 @@ class RunEnds(JobListener):
         not_done = len(self.find_not_done(run, self._records.effects(progress_key(run)), approved))
         resumable = not_done > 0 and self._context.has(Feature.RETRIED_SUCCESSES)
 
-        if len(result) > OUTCOME.high:  # A small result is always stored.
+        # A small result is always stored. With SPACE_WAITS every result is, because it soon leaves memory (sealing.py).
+        if len(result) > OUTCOME.high and not self._context.has(Feature.SPACE_WAITS):
             # A final success drops its checkpoint, so the result can use those bytes.
             freed = 0 if resumable else len(self._runs.occurrence_of(run).checkpoint)
             refusal = self._occurrences.free_bytes_for(run.tenant, len(result) - freed)
@@ -245,6 +258,9 @@ class RunEnds(JobListener):
             has_ended = self._ask_or_restart(run, job, command)
             if has_ended:
                 return
+        if shortage := self._find_blocking_shortage(run, command):
+            self._wait_for_space(run, job, command, shortage)
+            return
 
         # A deferral for a model provider becomes a failure if a repeat is unsafe, or if no time is left.
         if command.provider_failed and not self._may_wait_for_provider(run, job, command):
@@ -267,6 +283,29 @@ class RunEnds(JobListener):
             self._postpone(run, job, command)
         else:
             self._retry_or_fail(run, job, command, over_cap=over_cap)
+
+    def _find_blocking_shortage(self, run: Run, command: FailRun) -> Shortage | None:
+        """Return the shortage that turns a report into a wait for space. A deferral or a stop keeps its own rules."""
+        shortage = None if command.not_now or command.worker_stopped else self._space.find_shortage(run, command.error)
+        if shortage is None or shortage.store is not Store.STEPS:
+            return shortage
+        # A handler can succeed without its steps. If they can never fit, it first gets its ordinary attempts.
+        row = self._runs.occurrence_of(run)
+        may_do_without = not self._space.can_ever_fit(row, shortage) and not self._why_no_retry(row, command)
+        return shortage if command.retryable and not may_do_without else None
+
+    def _wait_for_space(self, run: Run, job: Job, command: FailRun, shortage: Shortage) -> None:
+        """End a run without counting its attempt. Its occurrence waits for space, or is held if that cannot help."""
+        self._runs.end(run, _reported_end(EndCause.DEFERRED, command, spent=command.spent or NOTHING))
+        if self._stop_for_doubts(run, command.error):
+            return
+        row = _count_deferral(self._without_time_running(run))
+        if job.spec.delivery is Delivery.AT_MOST_ONCE or not self._space.can_ever_fit(row, shortage):
+            reason = reasons.write(Why.NO_SPACE, shortage.store)
+            self._end_occurrence(run, row, OccurrenceState.UNKNOWN, reason, error=command.error, held=True)
+            return
+        row = deferrals.count_in_a_row(row, command, self._context.now_ms, self._context.level)
+        self._space.wait(self._with_run_end(row, run, EndCause.DEFERRED, command.error), shortage, command.error)
 
     def _has_reached_cap(self, run: Run, command: FailRun) -> bool:
         """Return whether the job's own cap has denied the run an amount that its next attempt could not get either."""
@@ -403,6 +442,17 @@ class RunEnds(JobListener):
 
     def _ask(self, run: Run, job: Job, command: FailRun, requests: list[ActionRequest]) -> None:
         """End a run and make its occurrence wait for the approval of ``requests``. Fail it if they cannot be made."""
+        row = self._runs.occurrence_of(run)
+        kept_payload = row.kept_payload
+        if row.fixed_payload is None and self._context.has(Feature.KEPT_PAYLOADS):
+            # The job may have been edited during the run. After ``job_revisions_max`` edits, the old payload is gone.
+            specs = {each.revision: each.spec for each in self._jobs.revisions[run.tenant, run.job]}
+            kept_payload = specs.get(run.job_revision, job.spec).payload
+        size = sum(each.size for each in requests) + len(kept_payload or b"") - len(row.kept_payload or b"")
+        if self._context.has(Feature.SPACE_WAITS) and self._space.reserve_data(run, size):
+            self._wait_for_space(run, job, command, Shortage(Store.JOB_DATA, size))
+            return
+
         self._runs.end(run, _reported_end(EndCause.ASKED, command, spent=command.spent))
         if self._stop_for_doubts(run, command.error):
             return
@@ -410,11 +460,7 @@ class RunEnds(JobListener):
         ended = self._occurrences.with_timeline_entry(
             row, "run_ended", run=run.run, session=run.session, cause=EndCause.ASKED.value
         )
-        if row.fixed_payload is None and self._context.has(Feature.KEPT_PAYLOADS):
-            # The job may have been edited during the run. After ``job_revisions_max`` edits, the old payload is gone.
-            specs = {each.revision: each.spec for each in self._jobs.revisions[run.tenant, run.job]}
-            ended = replace(ended, kept_payload=specs.get(run.job_revision, job.spec).payload)
-        if why_not := start_checks(self._context).ask(ended, job, requests):
+        if why_not := start_checks(self._context).ask(replace(ended, kept_payload=kept_payload), job, requests):
             reason = reasons.write(Why.NOT_ASKED, why_not)
             self._end_occurrence(run, row, OccurrenceState.FAILED, reason, error=command.error)
 

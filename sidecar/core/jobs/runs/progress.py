@@ -29,6 +29,8 @@ Rules
 
 from __future__ import annotations
 
+from functools import partial
+
 from msgspec.structs import replace
 
 from sidecar.core.coordination.commands import BeginRecord, OwnerLoss, Resolution, ResolveRecord
@@ -38,12 +40,15 @@ from sidecar.core.coordination.restored import Restoration
 from sidecar.core.jobs.holds import Holds
 from sidecar.core.jobs.occurrence_rows import UNFINISHED, OccurrenceState, progress_key
 from sidecar.core.jobs.occurrences import Occurrences
+from sidecar.core.jobs.reasons import Store
 from sidecar.core.jobs.runs.commands import CheckpointRun, SaveStep
 from sidecar.core.jobs.runs.job_scope import JobScope
 from sidecar.core.jobs.runs.rows import Run
 from sidecar.core.jobs.runs.scope_index import ScopeIndex
+from sidecar.core.jobs.runs.space_waits import SpaceWaits
 from sidecar.core.jobs.runs.table import Runs
-from sidecar.core.jobs.steps import Steps, StoredStep
+from sidecar.core.jobs.steps import Steps, StoredStep, size_of_step
+from sidecar.core.jobs.waits import Shortage
 from sidecar.core.kernel.context import Context
 from sidecar.core.kernel.events import Kind
 from sidecar.core.kernel.levels import Feature
@@ -83,6 +88,7 @@ class Progress(Part):
         self._restoration = context.part(Restoration)
         self._scope = context.part(JobScope)
         self._scope_index = context.part(ScopeIndex)
+        self._space = context.part(SpaceWaits)
 
     def handlers(self) -> Handlers:
         return {SaveStep: self.save_step, CheckpointRun: self.checkpoint}
@@ -106,9 +112,11 @@ class Progress(Part):
             command = replace(command, placement=placement)
 
         if command.placement.job_scope:
-            begun = self._scope.begin(command, run, first_key)
+            begin = partial(self._scope.begin, command, run, first_key)
         else:
-            begun = self._records.begin(command, first_key=first_key)
+            begin = partial(self._records.begin, command, first_key=first_key, is_effect=True)
+        if isinstance(begun := begin(), Rejected):
+            begun = self._space.on_rejected(run, begun, Shortage(Store.EFFECTS), begin)
         # A shared record belongs to another occurrence, so it is not linked to this one.
         if isinstance(begun, Rejected | RecordShared):
             return begun
@@ -271,13 +279,12 @@ class Progress(Part):
             not_stored=command.not_stored,
             page=command.journal_page,
         )
-        if step.page:  # Every attempt may rewrite the journal, so a page is no progress.
-            if refusal := self._steps.save_page(step):
-                return refusal
-            return Done(revision=self._context.revision)
-
-        is_new = step.key not in self._steps.of(step.occurrence)
-        if refusal := self._steps.save(step, run.run):
+        # Every attempt may rewrite the journal, so a page is no progress.
+        is_new = not step.page and step.key not in self._steps.of(step.occurrence)
+        save = partial(self._steps.save_page, step) if step.page else partial(self._steps.save, step, run.run)
+        if (refusal := save()) and not step.not_stored:
+            refusal = self._space.on_rejected(run, refusal, Shortage(Store.STEPS, size_of_step(step)), save)
+        if refusal:
             return refusal
         if is_new:
             self._note_progress(run)
@@ -291,8 +298,7 @@ class Progress(Part):
             message = f"run {run.run} was asked to stop ({run.interrupt_cause}): only its end is accepted"
             return reject(Reason.RUN_INTERRUPTED, message, cause=run.interrupt_cause, run=run.run)
         row = self._runs.occurrence_of(run)
-        refusal = self._occurrences.free_bytes_for(row.tenant, len(command.state) - len(row.checkpoint))
-        if refusal is not None:
+        if refusal := self._space.reserve_data(run, len(command.state) - len(row.checkpoint)):
             return refusal
 
         updated = self._occurrences.with_timeline_entry(row, "checkpointed", run=run.run, session=run.session)

@@ -9,6 +9,7 @@ import msgspec
 from sidecar.core.jobs.occurrence_rows import Origin
 from sidecar.core.jobs.reasons import EndCause
 from sidecar.core.jobs.runs.commands import Call
+from sidecar.core.jobs.waits import Shortage
 from sidecar.core.kernel.allowances import NO_ALLOWANCE, Allowance, AllowanceChange
 from sidecar.core.kernel.costs import NOTHING, Causes, Cost
 from sidecar.core.kernel.levels import Feature, Since
@@ -67,6 +68,9 @@ class Run(msgspec.Struct, frozen=True, kw_only=True, array_like=True, gc=False):
     handler: Annotated[str, Since(Feature.REPLICA_BACKOFF)] = ""
     # True if a second try of the claim has received this run (requests.py).
     grant_shared: Annotated[bool, Since(Feature.SHARED_GRANTS)] = False
+    # The write that a full store has rejected, and whether the run may exceed the limits (space_waits.py).
+    shortage: Annotated[Shortage | None, Since(Feature.SPACE_WAITS)] = None
+    has_overdraft: Annotated[bool, Since(Feature.SPACE_WAITS)] = False
 
     @property
     def allowance(self) -> Cost:

@@ -5,7 +5,7 @@ Rules
     every queue. The occurrence can start again only after that run has ended (ends.py).
   * Each run gets a new fencing token, from the same counter as leases.
   * The checks cover the switches, the overlap policy, the start rate, the occurrence's idempotency record, the wall
-    clock, the job's shared limits, and the conditions of extensions (``StartChecks``).
+    clock, the job's shared limits, space (space_waits.py), and the conditions of extensions (``StartChecks``).
   * The worker must match the job's selector and canary. workers.py says which of several workers is chosen.
     crashes.py restricts that choice for an occurrence that keeps losing its replica.
   * If the idempotency record is already completed, no run starts. If its outcome is unknown, the occurrence is held.
@@ -45,6 +45,7 @@ from sidecar.core.jobs.runs.commands import ClaimRun, DeliverRun
 from sidecar.core.jobs.runs.crashes import LAST_TRIAL, Crashes, Full
 from sidecar.core.jobs.runs.groups import demand_of, needed_limits
 from sidecar.core.jobs.runs.rows import Run
+from sidecar.core.jobs.runs.space_waits import SpaceWaits
 from sidecar.core.jobs.runs.table import Runs
 from sidecar.core.jobs.runs.workers import Workers
 from sidecar.core.jobs.seams import OldKeys
@@ -78,6 +79,7 @@ class RunStarts(Part):
         self._workers = context.part(Workers)
         self._tenants = context.part(Tenants)
         self._crashes = context.part(Crashes)
+        self._space = context.part(SpaceWaits)
         self._old_keys = context.seam(OldKeys)
         self._assignment = self._workers.assignment
         # True if the start rate is keeping an occurrence from starting.
@@ -229,6 +231,8 @@ class RunStarts(Part):
         if not claimed and self._old_keys.would_change_keys(row, session.session):
             self._await_newer_client(replace(row, needs_plain_keys=True), job)
             return None
+        if row.shortage and not self._space.admit(row, self.waits_for):
+            return None
         allowance = start_checks(self._context).admit(row, job)
         if allowance is None:
             return None
@@ -261,6 +265,7 @@ class RunStarts(Part):
             limits=needed_limits(job),
             share=allowance,
             handler=self._assignment.handler_of(session, row.job, polled) if tracks_health else "",
+            has_overdraft=row.shortage is not None and self._space.lacks_space(row),
         )
         self._shared_limits.record_start(run.tenant, run.limits)
 
@@ -329,7 +334,7 @@ class RunStarts(Part):
     def _as_running(self, row: Occurrence, run: Run) -> Occurrence:
         """Return the row as RUNNING, without the fields that applied only to the wait for this start."""
         row = replace(row, state=OccurrenceState.RUNNING, attempt=run.attempt, run=run.run, shadow=False, reason="")
-        row = replace(row, waited=False, woken=False, needed=NOTHING, may_exceed=())
+        row = replace(row, waited=False, woken=False, needed=NOTHING, may_exceed=(), shortage=None)
         return replace(row, needs_plain_keys=False, needs_paths=False, forgotten=())
 
     def _find_record(self, row: Occurrence) -> Record | None:

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import functools
 import inspect
-from collections.abc import Awaitable, Callable, Coroutine
+from collections.abc import Awaitable, Callable, Coroutine, Iterator
+from contextlib import contextmanager
 from datetime import timedelta
 from typing import Any, ParamSpec, TypeVar, cast
 
@@ -13,12 +14,14 @@ from tenure._base.durations import Seconds
 from tenure._base.fingerprint import fingerprint, fingerprint_call, incomparable, register_definition
 from tenure._base.runtime.drivers import IN_LOOP, IN_THREAD, Driver, run_blocking
 from tenure._base.serialization import JsonSerializer, Serializer
-from tenure._durable.calls import Call, idempotent_call
+from tenure._durable.calls import Call, current_call, idempotent_call
 from tenure._durable.error_policy import ErrorPolicy
 from tenure._durable.idempotency import EffectOptions, check_one_write, perform, reject_generator
 from tenure._inspection.codec.results import ResultSerializer
 from tenure._inspection.identity.arguments import digest
 from tenure._inspection.identity.instances import naming_attributes
+from tenure._jobs.active_run import ActiveRun
+from tenure._jobs.views import find_run
 from tenure._session.records.dedup import (
     Attempt,
     BeginResult,
@@ -102,7 +105,8 @@ class Idempotency:
         @functools.wraps(function)
         async def once(*args: P.args, **kwargs: P.kwargs) -> Any:
             key, hashed = self._identify(callee, args, kwargs)
-            begun = await begin(key, fingerprint=hashed, **self._begin_options)
+            with _noting_full_store(key):
+                begun = await begin(key, fingerprint=hashed, **self._begin_options)
             if not isinstance(begun, Attempt):
                 return options.replay(begun)
             return await self._perform(IN_LOOP, options, begun, functools.partial(function, *args, **kwargs))
@@ -117,7 +121,8 @@ class Idempotency:
         @functools.wraps(function)
         def once(*args: P.args, **kwargs: P.kwargs) -> T:
             key, hashed = self._identify(callee, args, kwargs)
-            begun = begin(key, fingerprint=hashed, **self._begin_options)
+            with _noting_full_store(key):
+                begun = begin(key, fingerprint=hashed, **self._begin_options)
             if not isinstance(begun, SyncAttempt):
                 return cast(T, options.replay(begun))
             bound = functools.partial(function, *args, **kwargs)
@@ -167,6 +172,22 @@ class Idempotency:
         finally:
             call.own_error = None  # An exception would keep the variables of its frames alive.
             idempotent_call.reset(token)
+
+
+@contextmanager
+def _noting_full_store(key: str) -> Iterator[None]:
+    """Keep the caller's run and steps from succeeding if a full store rejects the key, until the call is made again."""
+    run, call = find_run(), current_call.get()
+    callers: list[ActiveRun | Call] = [] if run is None else [run, *(() if call is None else call.with_parents())]
+    for each in callers:
+        if isinstance(each.rejections.get(key), errors.LimitReached):
+            del each.rejections[key]
+    try:
+        yield
+    except errors.LimitReached as error:
+        for each in callers:
+            each.rejections[key] = error
+        raise
 
 
 def _check_own_rules(classify: Classify | None, other_errors: ErrorOutcome | None, *, may_repeat: bool) -> None:
