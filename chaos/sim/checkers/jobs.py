@@ -737,7 +737,8 @@ class JobChecker:
         row = self.occurrences[key]
         row.run = ""
         row.state = "retrying"
-        no_failure = event.cause in ("failed", "not_now") and self._no_failure
+        # A wait for space is a deferral that no report has asked for.
+        no_failure = event.cause == "not_now" or (event.cause == "failed" and self._no_failure)
         doubted = not run.unacknowledged and self.progress.in_doubt(key)
         is_planned = event.cause in ("approval", "handed_over")
         is_uncounted_loss = event.cause == "lost" and self._level >= 2

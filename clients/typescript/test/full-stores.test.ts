@@ -8,8 +8,7 @@ import { LimitReached } from "../src/index.js";
 import { connect } from "./support/connections.js";
 import { effect } from "./support/definitions.js";
 import { JOB, serveJob, startMailServer } from "./support/occurrences.js";
-import { startSidecar } from "./support/sidecar.js";
-import { eventually } from "./support/waiting.js";
+import { eventually, startSidecar } from "./support/sidecar.js";
 
 const CUSTOMERS = ["ann", "bob", "cy", "eve"];
 const KEYS = ["a", "b", "c", "d", "e", "f", "g"];

@@ -75,10 +75,8 @@ async def test_four_emails_wait_for_keys_to_leave(folder, style, mail):
         async with working(job.client):
             await waits(job, attempt=2)
             assert mail.received == ["ann", "bob"]  # One email has used the reserve, and one the overdraft.
-            for arguments in (("explain", "mail"), ("status",)):
-                shown = await command(*arguments, address=node.address)
-                print(shown)
-                assert "it lacks space" in shown
+            assert "it lacks space" in await command("explain", "mail", address=node.address)
+            assert "it lacks space" in await command("status", "--all", "-o", "wide", address=node.address, status=1)
             await forget_keys()
             await job.reaches("SUCCEEDED")
     assert mail.received == CUSTOMERS

@@ -305,7 +305,7 @@ class RunEnds(JobListener):
             self._end_occurrence(run, row, OccurrenceState.UNKNOWN, reason, error=command.error, held=True)
             return
         row = deferrals.count_in_a_row(row, command, self._context.now_ms, self._context.level)
-        self._space.wait(self._with_run_end(row, run, EndCause.DEFERRED, command.error), shortage, command.error)
+        self._space.wait(self._with_run_end(row, run, EndCause.DEFERRED, command.error), shortage, command)
 
     def _has_reached_cap(self, run: Run, command: FailRun) -> bool:
         """Return whether the job's own cap has denied the run an amount that its next attempt could not get either."""

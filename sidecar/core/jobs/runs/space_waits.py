@@ -28,6 +28,7 @@ from sidecar.core.jobs.occurrence_rows import Occurrence, OccurrenceState, progr
 from sidecar.core.jobs.occurrence_table import data_size_of
 from sidecar.core.jobs.occurrences import Occurrences
 from sidecar.core.jobs.reasons import Store, Waiting, Why
+from sidecar.core.jobs.runs.commands import FailRun
 from sidecar.core.jobs.runs.rows import Run
 from sidecar.core.jobs.runs.table import Runs
 from sidecar.core.jobs.specification import STARTING_DEADLINE_MAX_MS
@@ -107,12 +108,13 @@ class SpaceWaits(JobListener):
             return data_size_of(row) + shortage.size_bytes <= usage["job_bytes"].most(row.tenant)
         return self._records.space.can_ever_fit(row.tenant, self._records.effects(progress_key(row)))
 
-    def wait(self, row: Occurrence, shortage: Shortage, error: str) -> None:
+    def wait(self, row: Occurrence, shortage: Shortage, report: FailRun) -> None:
         """Queue the next attempt of an occurrence whose run has ended. A kill may cancel it instead."""
         shortage = replace(shortage, since_ms=self._context.now_ms)
         row = replace(row, reason=reasons.write(Why.NO_SPACE, shortage.store), shortage=shortage, despite_pause=False)
         self._by_age.add(_age_of(row))
-        self._occurrences.retry(row, deferrals.doubled_ms(row, deferrals.BACKOFF_MAX_MS), error=error)
+        delay_ms = max(deferrals.doubled_ms(row, deferrals.BACKOFF_MAX_MS), report.retry_after_ms)
+        self._occurrences.retry(row, delay_ms, error=report.error)
 
     def admit(self, row: Occurrence, waits_for: Callable[[Occurrence], Waiting | None]) -> bool:
         """Return whether an occurrence that waits for space may start. If not, delay or hold it."""
