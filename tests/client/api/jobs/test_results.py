@@ -131,7 +131,7 @@ async def test_evicted_failure_is_still_a_failure(folder: Path, repeats: int) ->
                 await client.wait_for_result(repeat)
 
 
-async def test_full_store_is_named_with_its_limit(folder: Path) -> None:
+async def test_results_beyond_the_limit_are_kept(folder: Path) -> None:
     sidecar = sidecars.one(folder, limits_job_bytes_max=500_000)
     sidecar.start()
     async with AsyncExitStack() as stack:
@@ -141,15 +141,8 @@ async def test_full_store_is_named_with_its_limit(folder: Path) -> None:
         client.job("big")(lambda run: "x" * run.json())
         await client.apply_job("big", **options())
         async with working(client):
-            for key in "abc":
-                assert await client.wait_for_result(await client.trigger_job("big", key=key, payload=200_000))
-            with pytest.raises(tenure.ResultNotKept, match=r"evicted.*limits_job_bytes_max"):
-                await client.wait_for_result("big", key="a")
-            with pytest.raises(tenure.ResultNotKept, match=r"600000 bytes.*limits_job_bytes_max"):
-                await client.wait_for_result(await client.trigger_job("big", payload=600_000))
-            command = await asyncio.create_subprocess_exec(
-                sys.executable, "-m", "sidecar", "job", "trigger", "big", "--payload", "600000", "--reason", "x",
-                "--wait", "--address", sidecar.address, stdout=asyncio.subprocess.PIPE,
-            )  # fmt: skip
-            output, _ = await command.communicate()
-            assert b"600000 bytes" in output and b"limits_job_bytes_max" in output
+            sizes = {"a": 200_000, "b": 200_000, "c": 200_000, "d": 600_000}
+            for key, size in sizes.items():
+                await client.wait_for_result(await client.trigger_job("big", key=key, payload=size))
+            for key, size in sizes.items():
+                assert await client.wait_for_result("big", key=key) == "x" * size
