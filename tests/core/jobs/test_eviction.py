@@ -286,6 +286,9 @@ def test_only_live_work_fills_the_store(seed):
             end = rng.choice(("success",) * 6 + ("failure", "rejection") * 2 + ("hold", "request", "none"))
             if end in ("request", "rejection"):
                 store.ask("a" * 200)
+            if store.row and store.row.shortage:
+                assert sum(live.values()) > 28_000
+                store.cancel()
             if end == "rejection" and store.row and store.row.question:
                 store.decide(Decision.REJECT)
             if end == "hold":
