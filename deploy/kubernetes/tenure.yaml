@@ -393,10 +393,10 @@ spec:
           timeoutSeconds: 2
         resources:
           limits:
-            memory: 13Gi
+            memory: 1Gi
           requests:
             cpu: 250m
-            memory: 512Mi
+            memory: 1Gi
         securityContext:
           allowPrivilegeEscalation: false
           capabilities:
@@ -577,4 +577,4 @@ spec:
       spec:
         accessModes: [ReadWriteOnce]
         resources:
-          requests: {storage: 5Gi}
+          requests: {storage: 25Gi}

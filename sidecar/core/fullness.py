@@ -56,7 +56,7 @@ def measure(context: Context, wall_ms: int) -> Iterator[Fullness]:
             measured = _measure_store(context, usage, stored=usage.used, pinned=_count_pinned(context, usage))
             yield from map(_as_for_new_keys, measured) if kind in NEW_KEY_MAX else measured
 
-    yield from _measure_elections(context.part(Elections))
+    yield from _measure_elections(context.part(Elections), min(BYTES_MAX, context.limits.checkpoint_bytes_max))
     yield from _measure_budgets(context)
     shared_limits = Counter(tenant for tenant, _ in context.part(SharedLimits).table)
     yield from _fixed_quotas("shared_limits", shared_limits, SHARED_LIMITS_MAX)
@@ -68,14 +68,14 @@ def _as_for_new_keys(each: Fullness) -> Fullness:
     return each._replace(used=max(each.used, limit) if is_full else each.used, limit=limit)
 
 
-def _measure_elections(elections: Elections) -> Iterator[Fullness]:
+def _measure_elections(elections: Elections, bytes_max: int) -> Iterator[Fullness]:
     # An abandoned election makes way only for one of its own tenant, so it still counts for the cluster.
     replaceable = elections.replaceable.values()
     outdated = sum(row.is_outdated for row in replaceable)
     yield Fullness("elections", len(elections.table) - outdated, elections.limits.in_cluster, "")
     kept = elections.count_by_tenant() - Counter(row.tenant for row in replaceable)
     yield from _fixed_quotas("elections", kept, elections.limits.per_tenant)
-    yield Fullness("checkpoint_bytes", elections.checkpoint_bytes.total(), BYTES_MAX, "")
+    yield Fullness("checkpoint_bytes", elections.checkpoint_bytes.total(), bytes_max, "")
     yield from _fixed_quotas("checkpoint_bytes", elections.checkpoint_bytes, BYTES_PER_TENANT_MAX)
 
 

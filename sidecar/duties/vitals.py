@@ -10,6 +10,7 @@ import contextlib
 import os
 from collections import deque
 from collections.abc import Callable, Iterator, Mapping
+from itertools import product
 from pathlib import Path, PurePosixPath
 from typing import NamedTuple, Protocol
 
@@ -48,6 +49,7 @@ class Vitals(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
     host_warnings_start: int = 0  # From this index on, ``warnings`` are those of host_warnings.py.
     address: str = ""  # the node's own entry in its ``peers``
     data_bytes: int = 0  # the size of its log, snapshots and sealed rows; 0 if it is unknown
+    memory_needed_bytes: int = 0  # for a restart; 0 if it is unknown
 
 
 class PeerReport(NamedTuple):
@@ -169,13 +171,13 @@ def cgroup_bounds(groups: Path = Path("/proc/self/cgroup"), root: Path = Path("/
         _, controllers, path = line.split(":", 2)
         if controllers == "":  # cgroup v2
             top = root
-            name = "memory.max"
+            names = ["memory.max", "memory.high"]  # Above the second, the kernel throttles the process.
         elif controllers == "memory":  # cgroup v1
             top = root / "memory"
-            name = "memory.limit_in_bytes"
+            names = ["memory.limit_in_bytes"]
         else:
             continue
         inner = PurePosixPath(path.lstrip("/"))
-        for group in (inner, *inner.parents):
+        for group, name in product((inner, *inner.parents), names):
             with contextlib.suppress(OSError, ValueError):  # the file contains "max" if there is no limit
                 yield int((top / group / name).read_text())

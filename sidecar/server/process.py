@@ -214,6 +214,7 @@ class Sidecar:
         disk = DiskGuard(self.runtime)
         self.runtime.proposer.fit_limits = lambda limits: disk.fit(memory.fit(limits))
         self.runtime.levels.describe_obstacle = disk.describe_obstacle
+        self.runtime.track_memory_need = memory.track_need
         self.runtime.warnings += [memory.warnings, disk.warnings]
 
     def _load_peer_tls(self, *, ignore_dates: bool = False) -> PeerContexts:

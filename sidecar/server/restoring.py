@@ -6,7 +6,7 @@ import sys
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing, contextmanager
 from pathlib import Path
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import msgspec
 
@@ -17,20 +17,37 @@ from sidecar.consensus.members import split_roster
 from sidecar.consensus.messages import MalformedFrame
 from sidecar.consensus.ports import CorruptStore, LogStore, Origin, SnapshotStore, StoreError, StoreIdentity
 from sidecar.consensus.snapshots import FORMAT, Header, read_backup
-from sidecar.core.commands import Request, SetLevel
+from sidecar.core.commands import Limits, Request, SetLevel
+from sidecar.core.coordination.elections import ELECTIONS
+from sidecar.core.coordination.leases import LEASES, WAITERS
 from sidecar.core.coordination.ledger import find_moment
+from sidecar.core.coordination.records import RECORDS
+from sidecar.core.coordination.requests import UNARY
 from sidecar.core.coordination.restored import Restored
+from sidecar.core.jobs.jobs import JOBS
+from sidecar.core.jobs.occurrence_table import OCCURRENCES
 from sidecar.core.kernel.levels import LEVEL, RELEASES
-from sidecar.core.kernel.snapshot import SnapshotError
+from sidecar.core.kernel.snapshot import SnapshotError, Stored, Table
 from sidecar.core.machine import Machine
+from sidecar.duties.vitals import memory_bytes
 from sidecar.proposer import MalformedBatch
 from sidecar.proposer.proposer import Captured, decode_snapshot
 from sidecar.sealed_rows import Row, count_rows
+from sidecar.server.sizing import EMPTY_BYTES, MB, MEMORY_FACTOR, Footprint
 
 # The snapshot header for a new cluster that has no history. It makes the cluster's log start with entries 2 and 3.
 # Index 1 is avoided because every Raft log starts with the same entry 1 in term 0, even the log of a node that joins
 # later.
 NOTHING = Header(format=FORMAT, cluster_id="", node_id="", index=3, term=1, previous_term=1, payload_bytes=0)
+_TABLES: dict[str, Table[Any]] = {
+    "jobs": JOBS,
+    "occurrences": OCCURRENCES,
+    "live_records": RECORDS,
+    "leases": LEASES,
+    "waiters": WAITERS,
+    "elections": ELECTIONS,
+    "requests": UNARY,
+}
 
 
 class BackupError(Exception):
@@ -52,9 +69,11 @@ def open_backup(path: Path, on_progress: Callable[[float], None] = lambda fracti
     with ExitStack() as stack:
         with _explaining_errors(path):
             file = sys.stdin.buffer if str(path) == "-" else stack.enter_context(path.open("rb"))
-            header, payload = read_backup(path, file)
+            header, payload = read_backup(path, file, lambda header: _check_memory(header, None))
             _, state = split_roster(payload)  # Drop the old membership. The new cluster has its own.
-            machine.restore(decode_snapshot(state).machine)
+            state = decode_snapshot(state).machine
+            _check_memory(header, Stored(state))
+            machine.restore(state)
         del payload, state
         moment = find_moment(machine.collect_state())
 
@@ -70,6 +89,20 @@ def open_backup(path: Path, on_progress: Callable[[float], None] = lambda fracti
         yield Backup(header, machine, read_blocks())
 
 
+def _check_memory(header: Header, stored: Stored | None) -> None:
+    """Raise MemoryError if a node with this process's memory could not load the state.
+
+    Without ``stored``, check only that the snapshot can be read, which is needed to count its rows.
+    """
+    footprint = Footprint(Limits().events_max, has_peers=False)  # All nodes start from it, so none must catch up.
+    rows = {kind: stored.count(table) for kind, table in _TABLES.items()} if stored else {}
+    size = MEMORY_FACTOR * header.payload_bytes + int(footprint.size_of(rows))
+    _, memory = memory_bytes()
+    if memory and (size > footprint.usable(memory) if stored else EMPTY_BYTES + header.payload_bytes > memory):
+        needed = f"{'' if stored else 'more than '}{-(-(footprint.fixed + size) // MB):,} MB"
+        raise MemoryError(f"its state needs {needed} of memory, and this process may use {memory // MB:,} MB")
+
+
 @contextmanager
 def _explaining_errors(path: Path) -> Iterator[None]:
     try:
@@ -78,7 +111,7 @@ def _explaining_errors(path: Path) -> Iterator[None]:
         raise BackupError(f"{path}: {error.strerror or error}") from error
     except CorruptStore as error:
         raise BackupError(f"{path} is not a complete backup: {error.reason}") from error
-    except (StoreError, SnapshotError, MalformedBatch, MalformedFrame, msgspec.MsgspecError) as error:
+    except (MemoryError, StoreError, SnapshotError, MalformedBatch, MalformedFrame, msgspec.MsgspecError) as error:
         raise BackupError(f"{path} cannot be used: {error}") from error
 
 

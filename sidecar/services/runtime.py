@@ -51,6 +51,7 @@ class Runtime(NodeRuntime):
     started_s: float = 0.0  # monotonic time
     certificate_ends_wall_ms: int = 0  # expiry of the certificate that expires first; 0 without certificates
     find_expiring: Callable[[], dict[str, int] | None] = lambda: None  # see Vitals.expiring
+    track_memory_need: Callable[[], int] = lambda: 0  # see Vitals.memory_needed_bytes
     # The dashboard's URL on this machine, or the reason why there is none.
     dashboard_url: str = ""
     dashboard_problem: str = "it has not started"
@@ -119,6 +120,7 @@ class Runtime(NodeRuntime):
             disk_total_bytes=disk.total_bytes,
             data_bytes=measure_files(self.settings.data_dir) if disk.total_bytes else 0,
             memory_bytes=memory,
+            memory_needed_bytes=self.track_memory_need(),
             memory_max_bytes=memory_max or self.vitals.sent.memory_max_bytes,  # 0 would lift the lowered limits.
             certificate_ends_wall_ms=self.certificate_ends_wall_ms,
             expiring=self.find_expiring(),

@@ -103,7 +103,7 @@ def _warn_of_limit(limit: LimitUse) -> str:
         )
     percent = 100 * limit.used // max(1, limit.of)
     if limit.limit == "checkpoint_bytes":
-        return f"{scope} uses {percent} % of its fixed space for leaders' checkpoints. Store smaller ones, or {retire}"
+        return f"{scope} uses {percent} % of its space for leaders' checkpoints. Store smaller ones, or {retire}"
     if limit.quota:
         is_fixed = not limit.tenant or limit.limit in ("budgets", "shared_limits")
         remedy = "remove those that are unused" if is_fixed else "see docs/operate/access.md#tenant-quotas"

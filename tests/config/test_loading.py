@@ -203,6 +203,9 @@ def test_limit_settings_match_state_machine_limits() -> None:
         "live_records_max",
         "live_record_bytes_max",
         "record_disk_bytes_max",
+        "elections_max",
+        "checkpoint_bytes_max",
+        "memory_bytes_max",
     }
     assert Settings(limits_records_max=9_000_000).limits.live_records_max == 9_000_000
     assert Settings(limits_sessions_max=7).limits == Limits(sessions_max=7, **raised)

@@ -16,6 +16,7 @@ from sidecar.config.settings import Settings
 from sidecar.config.values import split_address
 from sidecar.server import sizing
 from tests.deploy.test_example_manifests import ROOT, all_agree, settings
+from tests.server.test_sizing import count_keys
 
 OF_THE_POD = ("metadata.name", "metadata.annotations['batch.kubernetes.io/job-completion-index']")
 VOTERS, AGENTS, BATCH = (
@@ -112,13 +113,14 @@ def test_voter_manifest_matches_sidecar_settings():
     assert probes(voter) == {"startupProbe": alive, "livenessProbe": alive, "readinessProbe": ready}
 
 
-def test_voter_resources_fit_default_limits():
+def test_voter_has_1_gib_and_a_volume_for_ten_million_keys():
     replicated = one(VOTERS, "StatefulSet")
-    memory = replicated["template"]["spec"]["containers"][0]["resources"]["limits"]["memory"]
+    resources = replicated["template"]["spec"]["containers"][0]["resources"]
+    assert resources["requests"]["memory"] == resources["limits"]["memory"] == "1Gi"
     disk = replicated["volumeClaimTemplates"][0]["spec"]["resources"]["requests"]["storage"]
-    limits = Settings().limits
-    assert int(memory.removesuffix("Gi")) << 30 > sizing.memory_needed(limits, limits.live_records_max, has_peers=True)
-    assert int(disk.removesuffix("Gi")) << 30 > sizing.disk_needed(limits)
+    disk_bytes = int(disk.removesuffix("Gi")) << 30
+    assert disk_bytes > sizing.disk_needed(Settings().limits)
+    assert count_keys(disk_bytes * 9 // 10) > 10_000_000  # The file system keeps a part.
 
 
 def test_agent_manifest_matches_relay_settings():

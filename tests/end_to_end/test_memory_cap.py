@@ -130,7 +130,7 @@ def test_capped_node_rejects_keys_and_restarts(tmp_path, limit_file, error_bytes
         start(node)
         assert not list_memory_warnings(node)
         keys = fill(node, error_bytes)
-        assert len(keys) > 20 * MB // (error_bytes + 1_000)
+        assert len(keys) > 500_000 // (error_bytes + 1_000)
         for command in (["cluster", "snapshot"], ["backup", "save", str(tmp_path / "full.backup")]):
             assert run([*command, "--address", node.address, "--timeout", "60s"]) == 0
 
@@ -170,10 +170,14 @@ def test_results_of_twice_the_memory_survive_restart_and_backup(tmp_path, limit_
         shutil.rmtree(tmp_path)
 
 
-def test_smallest_voter_limits_the_cluster(tmp_path):
+def test_smallest_voter_limits_the_cluster(tmp_path, capsys):
     nodes = three(tmp_path, **DEFAULT_TIMING)
     small = nodes["n3"]
     small.use_prelude(f"from sidecar.duties import vitals; vitals.cgroup_bounds = lambda: [{CAP_BYTES}]")
+
+    def is_safe_memory_shown(node):
+        run(["status", "--all", "--address", node.address])
+        return "MB for each voter is a safe limit" in capsys.readouterr().out
 
     def lead(node):
         command = ["cluster", "transfer-leader", node.node, "--address", node.address]
@@ -190,10 +194,20 @@ def test_smallest_voter_limits_the_cluster(tmp_path):
         small.kill()
         assert not accepts_new_key(nodes["n2"])
 
+        # A leader that has never heard of the small voter keeps its limits too.
+        large = (nodes["n1"], nodes["n2"])
+        for node in large:
+            node.kill()
+        start(*large)
+        assert "200 MB of memory of n3" in list_memory_warnings(nodes["n1"])[0]
+        assert not any(map(accepts_new_key, large))
+        assert not is_safe_memory_shown(nodes["n1"])  # The absent voter may need more.
+
         small.use_prelude("")
         start(small)
         wait_until(lambda: accepts_new_key(small), START_S)
         assert list_keys(small) == keys
+        wait_until(lambda: is_safe_memory_shown(small), START_S)
     finally:
         for node in nodes.values():
             node.kill()

@@ -18,7 +18,7 @@ from sidecar.cli.app import run
 from sidecar.config.settings import Settings
 from sidecar.core.coordination.record_rows import RECORD_OVERHEAD_BYTES
 from sidecar.core.coordination.record_space import EFFECTS_PART
-from sidecar.server.sizing import MB, memory_needed
+from sidecar.server.sizing import EMPTY_BYTES, MB, Footprint, list_limits
 from tests.support.sidecars import START_S, one
 from tests.support.waiting import wait_until
 
@@ -34,7 +34,9 @@ SETTINGS = {
     "limits_waiters_max": 10_000,
 }
 LIMITS = Settings(**SETTINGS).limits
-ESTIMATE_BYTES = memory_needed(LIMITS, effects=0, has_peers=False)
+# The test leaves the caches empty, and has no elections.
+FILLED = list_limits(LIMITS) | {"elections": 0, "checkpoint_bytes": 0}
+ESTIMATE_BYTES = EMPTY_BYTES + Footprint(LIMITS.events_max, has_peers=False, effects_part=0).size_of(FILLED)
 CAP_BYTES = 700 * MB  # of writable memory, which includes the unused parts of thread stacks
 HOUR_MS = 3_600_000
 STEP_BYTES = 4_000

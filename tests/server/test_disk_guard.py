@@ -2,10 +2,17 @@
 
 from types import SimpleNamespace as Fake
 
+import pytest
+
 from sidecar.config.settings import Settings
+from sidecar.core import commands as c
+from sidecar.core.jobs import sealing
+from sidecar.core.jobs.runs.commands import Call, CallState
 from sidecar.core.kernel.levels import LEVEL
+from sidecar.core.machine import Machine
 from sidecar.duties.vitals import PeerReport, Vitals
 from sidecar.server.disk_guard import DiskGuard
+from tests.core.job_world import World
 
 GB = 10**9
 
@@ -13,7 +20,11 @@ GB = 10**9
 class Cluster:
     def __init__(self, level=LEVEL, stored_bytes=0):
         settings = Settings(node_id="n1")
-        self.machine = Fake(level=level, limits=settings.limits, usage={"record_disk_bytes": Fake(total=stored_bytes)})
+        empty = Machine()
+        empty.usage["record_disk_bytes"].add("t", stored_bytes)
+        self.machine = Fake(
+            level=level, limits=settings.limits, usage=empty.usage, count_in_memory=empty.count_in_memory
+        )
         self.vitals = Fake(sent=Vitals(disk_free_bytes=100 * GB, data_bytes=1), reports={})
         self.voters = ["n1", "n2", "n3"]
         node = Fake(latest_roster=lambda: Fake(voters=self.voters))
@@ -65,3 +76,30 @@ def test_level_waits_until_the_stored_keys_fit():
     assert "n3 must first report" in cluster.guard.describe_obstacle(11)
     cluster.report("n3", 5 * GB)
     assert not cluster.guard.describe_obstacle(11)
+
+
+def test_level_waits_until_the_history_fits():
+    cluster = Cluster(level=10)
+    assert not cluster.guard.describe_obstacle(11)
+    cluster.machine.usage["occurrences"].add_in_history("t", 300_000)
+    assert "need 900 MB, and the disk of n3" in cluster.guard.describe_obstacle(11)
+
+
+@pytest.mark.parametrize("size", [0, 700, 20_000])
+def test_sealed_history_takes_no_more_than_its_estimate(size, monkeypatch):
+    monkeypatch.setattr(sealing, "RECENT_MAX", 0)
+    world = World(level=10)
+    for _ in range(5):
+        world.trigger(payload=bytes(size))
+        world.step("draft", bytes(size))
+        for number, name in enumerate("abc", 1):
+            world.effect(name)
+            call = Call(number=number, kind=1, state=CallState.REUSED, key=world.key(name), name=name)
+            world.do(c.ReportCalls(**world.holder, calls=(call,)))
+        world.fail(retryable=False)
+    guard = DiskGuard(Fake(proposer=world))
+    estimate = world.machine.usage["record_disk_bytes"].total + guard._estimate_history()
+    world.upgrade(LEVEL)
+    world.wait(1_000)
+    assert not world.machine.usage["occurrences"].in_history
+    assert estimate / 2 < world.machine.usage["record_disk_bytes"].total <= estimate

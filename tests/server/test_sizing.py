@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -14,7 +15,7 @@ from sidecar.core.coordination.record_rows import RECORD_OVERHEAD_BYTES, disk_si
 from sidecar.core.coordination.record_space import limit_for_keys
 from sidecar.duties.vitals import cgroup_bounds
 from sidecar.server import sizing
-from sidecar.server.sizing import disk_needed, memory_needed, snapshot_bytes
+from sidecar.server.sizing import MB, WEIGHTS, Footprint, disk_needed, list_limits, snapshot_bytes
 from tests.support.sidecars import ROOT
 
 LIMITS = Settings().limits
@@ -24,19 +25,33 @@ def test_full_default_limits_fit_a_snapshot() -> None:
     assert snapshot_bytes(LIMITS) < SIZE_BYTES_MAX
 
 
-def test_manual_states_what_full_default_limits_need() -> None:
+def test_manual_states_the_limits_of_each_memory() -> None:
     manual = (ROOT / "docs/operate/runbook-sidecars.md").read_text()
-    memory = [memory_needed(LIMITS, LIMITS.live_records_max, has_peers=each) for each in (True, False)]
-    for size in (*memory, sizing.LOG_AND_SNAPSHOTS_BYTES_MAX):
-        assert f"{size / 1e9:.1f} GB" in manual
+    footprint = Footprint(LIMITS.events_max, has_peers=True)
+    ceilings = list_limits(LIMITS)
+    columns = [footprint.divide(footprint.usable(each), WEIGHTS, ceilings) for each in (512 * MB, 1 << 30, 4 << 30)]
+
+    def format_amount(kind: str, amount: int) -> str:
+        digits = len(str(amount)) - 2
+        amount -= amount % 10**digits
+        return f"{amount / MB:g} MB" if kind.endswith("bytes") else f"{amount:,}"
+
+    for kind in WEIGHTS.keys() - {"requests"}:
+        cells = (rf"[^|]*\b{format_amount(kind, column[kind])}[^|]*" for column in columns)
+        assert re.search(r"\|".join(cells), manual), [format_amount(kind, column[kind]) for column in columns]
+    assert f"{-(-(footprint.fixed + footprint.size_of(ceilings)) // 10**9):.0f} GB, all default" in manual
+
+
+def count_keys(disk_bytes: int) -> float:
+    key_bytes = disk_size_of(36, RECORD_OVERHEAD_BYTES + 36 + 32 + 100)
+    return limit_for_keys(sizing.record_capacity(disk_bytes)) * 15 / 16 / key_bytes
 
 
 def test_manual_states_how_many_keys_a_disk_holds():
     manual = (ROOT / "docs/operate/runbook-sidecars.md").read_text()
     assert "5 GiB hold 2 million, and 55 GB hold 30 million" in manual
-    key_bytes = disk_size_of("k" * 36, RECORD_OVERHEAD_BYTES + 36 + 32 + 100)
-    for disk_bytes, keys in ((5 << 30, 2e6), (55e9, 30e6)):
-        assert keys < limit_for_keys(sizing.record_capacity(int(disk_bytes))) * 15 / 16 / key_bytes < 1.2 * keys
+    for disk_bytes, keys in ((5 << 30, 2e6), (55 * 10**9, 30e6)):
+        assert keys < count_keys(disk_bytes) < 1.2 * keys
     assert disk_needed(LIMITS) <= sizing.LOG_AND_SNAPSHOTS_BYTES_MAX
 
 
@@ -54,6 +69,7 @@ def test_small_disk_is_reported(tmp_path: Path, monkeypatch: pytest.MonkeyPatch)
     [
         ("0::/\n", {"memory.max": "536870912\n"}, [536870912]),
         ("0::/a/b\n", {"a/b/memory.max": "max\n", "a/memory.max": "7\n", "memory.max": "9\n"}, [7, 9]),
+        ("0::/a\n", {"a/memory.max": "max\n", "a/memory.high": "6\n", "memory.high": "max\n"}, [6]),
         ("0::/outside\n", {"memory.max": "5\n"}, [5]),
         ("4:memory:/a\n3:cpu:/\n0::/\n", {"memory/a/memory.limit_in_bytes": "3\n"}, [3]),
         ("0::/\n", {}, []),

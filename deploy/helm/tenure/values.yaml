@@ -18,10 +18,12 @@ voters:
   resizeTo: 0  # another number of pods for a running cluster; 0: as many as founders
   restore: false  # a voter with an empty volume waits for a backup
   settings: {}  # from docs/reference/settings.md, such as {log_level: debug}
+  # The memory of requests and limits bounds the live work: see docs/operate/runbook-sidecars.md#memory-and-disk
+  # Default: the release's current memory, or else 1Gi for both. A CPU limit would delay heartbeats.
   resources:
-    requests: {cpu: 250m, memory: 512Mi}  # for about 400 agent pods; see docs/operate/scale.md#size-the-voters
-    limits: {memory: 13Gi}  # holds a state that fills all default limits. A CPU limit would delay heartbeats
-  storage: {size: 5Gi, className: ""}  # holds 2 million small keys; see docs/operate/runbook-sidecars.md#memory-and-disk
+    requests: {cpu: 250m}  # for about 400 agent pods; see docs/operate/scale.md#size-the-voters
+  # Default size: the release's current one, or else 25Gi, which holds ten million small keys.
+  storage: {size: "", className: ""}
   # A second volume for daily backups. Decide at installation. Default size: the release's current one, or else 15Gi.
   backups: {enabled: false, size: "", className: ""}
   spread:

@@ -137,6 +137,8 @@ def read_backup(file: Path | None, activity: str) -> Iterator[Backup]:
         todo = "use another backup; this file was not changed"
         if isinstance(error.__cause__, OSError):
             todo = "check the path, and that this user may read the file. '-' reads it from standard input"
+        elif isinstance(error.__cause__, MemoryError):
+            todo = "give every node that much memory, and repeat this command. The file was not changed"
         raise CliError(str(error), reason="BACKUP", todo=todo) from error
 
 

@@ -90,6 +90,9 @@ def _print(target: Target, now: overview_pb2.GetOverviewResponse) -> None:
     # The offsets are from the leader's clock, which may be the wrong one.
     median_ms = round(median([each.clock_offset_ms for each in now.nodes if each.HasField("clock_offset_ms")] or [0]))
     target.print_table(headings, (_node_row(node, median_ms) for node in now.nodes))
+    needed = [node.memory_needed_bytes if node.connected else 0 for node in now.nodes]
+    if needed and all(needed):
+        print(f"memory    {-(-max(needed) // 10**6):,} MB for each voter is a safe limit for the present state")
     output.lines(format_warnings(status, now))
     # On a short terminal, the first lines have scrolled away by now.
     if total and sys.stdout.isatty():

@@ -64,7 +64,8 @@ class ElectionCheckpoints(Part):
             return None
         if used[tenant] + growth > BYTES_PER_TENANT_MAX:
             return BYTES_PER_TENANT_MAX
-        return BYTES_MAX if used.total() + growth > BYTES_MAX else None
+        limit = min(BYTES_MAX, self._context.limits.checkpoint_bytes_max)
+        return limit if used.total() + growth > limit else None
 
 
 def _supersedes(stored: Checkpoint, written: Checkpoint) -> bool:

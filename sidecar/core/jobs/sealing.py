@@ -151,7 +151,8 @@ class Sealing(JobListener):
         sealable = self._occurrences.history_order.sealable
         if sealable > RECENT_MAX or self._find_crowded_tenant():
             return True
-        return sealable > 0 and any(2 * self._usage[kind].total > self._usage[kind].limit for kind in _IN_MEMORY)
+        halves = (2 * self._usage[kind].total > self._usage[kind].limit for kind in _IN_MEMORY)
+        return sealable > 0 and (self._calls.is_half_full() or any(halves))
 
     def _find_crowded_tenant(self) -> str:
         """Return the tenant whose history in memory must give way to a limit or a quota, or ""."""

@@ -70,6 +70,11 @@ class Limits(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
     live_record_bytes_max: Annotated[int, Since(Feature.SEALED_ROWS)] = UNLIMITED
     # The share of the smallest voter's disk that all records may take.
     record_disk_bytes_max: Annotated[int, Since(Feature.SEALED_ROWS)] = UNLIMITED
+    # These two apply where they are below the fixed limits of elections.py and election_checkpoints.py.
+    elections_max: Annotated[int, Since(Feature.SEALED_ROWS)] = UNLIMITED
+    checkpoint_bytes_max: Annotated[int, Since(Feature.SEALED_ROWS)] = UNLIMITED
+    # The memory to which the limits were fitted. No rule of the core reads it.
+    memory_bytes_max: Annotated[int, Since(Feature.SEALED_ROWS)] = UNLIMITED
 
 
 class Stamp(msgspec.Struct, frozen=True, array_like=True):

@@ -237,8 +237,10 @@ def _explain_limit(message: str, facts: Mapping[str, str]) -> str:
     if (kind := name.removesuffix("_max")) in SEALED_KINDS:
         what, remedy = KEY_LIMITS[kind]
         return f"{KINDS[kind][2]}: {what} is full. {remedy.removesuffix('.')}"
+    if name == "checkpoint_bytes_max":
+        return f"{message}. Store smaller ones, retire unused elections, or add memory if `tenure status` asks for it"
     if name in Limits.__struct_fields__:
-        remedy = f"raise the setting limits_{name} on every node, or add memory if `tenure status` asks for it"
+        remedy = f"raise the setting limits_{name} on every node, or add memory if that setting is higher"
         return f"{message}. To allow more, {remedy}"
     return f"{message}. This limit is fixed, so remove those that are unused"
 

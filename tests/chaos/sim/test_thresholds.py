@@ -55,6 +55,7 @@ NOT_DRAWN = {
     "a promise on which the retries of the actors rely": "request_retention_ms request_retention_min_ms",
     "the default of a limit": "kernel.commands.LIVE_*_MAX kernel.commands.UNLIMITED",
     "a batch size of sealed rows, which sealed_sizes.py draws": "kernel.sealed.*_MAX *.records.SEALED_*PER_SLICE",
+    "a limit that only a node's memory sets": "elections_max checkpoint_bytes_max memory_bytes_max",
     "a part of each profile's shape": "starts_per_second_max",
 }
 # Tests and golden scenarios, with the thresholds that their requests cross. Seeds must cross all others.
@@ -328,7 +329,8 @@ def test_named_test_crosses_its_thresholds(test: str) -> None:
 
 @pytest.mark.sim
 def test_seeds_cross_all_other_thresholds() -> None:
-    left = {*thresholds.CONSTANTS, *Limits.__struct_fields__}.difference(*NAMED.values())
+    limits = set(Limits.__struct_fields__).difference(NOT_DRAWN["a limit that only a node's memory sets"].split())
+    left = {*thresholds.CONSTANTS, *limits}.difference(*NAMED.values())
     for seed in range(40):  # any change of the core changes what each seed does
         drawn = left & {*thresholds.draw(seed), *thresholds.draw(seed, thresholds.LIMITS)}
         if drawn:

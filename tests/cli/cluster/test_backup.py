@@ -19,6 +19,7 @@ from sidecar.consensus.snapshots import FileSnapshotStore, encode_header, new_ha
 from sidecar.core.commands import Request, Stamp, Tick
 from sidecar.core.machine import Machine
 from sidecar.proposer.proposer import decode_snapshot
+from sidecar.server import restoring, sizing
 
 # Of release 0.2.0. Every later one restores it.
 KEPT = Path(__file__).parent / "testdata" / "prod_0_2.backup"
@@ -184,3 +185,19 @@ def test_damaged_backup_is_rejected(
         assert said in told and "data folder" not in told and "data directory" not in told
         assert ("use another backup" if damage else "may read the file") in told
     assert not (tmp_path / "data").exists()
+
+
+@pytest.mark.parametrize(("memory_mb", "needs"), [(50, "needs more than 224 MB"), (250, "needs 324 MB")])
+def test_backup_too_large_for_the_memory_is_rejected_unloaded(tmp_path, monkeypatch, capsys, memory_mb, needs):
+    with restoring.open_backup(KEPT) as backup:
+        jobs = backup.machine.counts()["jobs"]
+    monkeypatch.setitem(sizing.ROW_BYTES, "jobs", 100_000_000 // jobs)
+    with monkeypatch.context() as patch:
+        patch.setattr(restoring, "memory_bytes", lambda: (0, memory_mb * 1_000_000))
+        patch.setattr(Machine, "restore", lambda *_: pytest.fail("the state was loaded"))
+        assert run(["backup", "restore", str(KEPT)]) != 0
+    said = " ".join(capsys.readouterr().err.split())
+    assert needs in said and f"may use {memory_mb} MB" in said and "give every node that much memory" in said
+    assert not (tmp_path / "data").exists()
+    monkeypatch.setattr(restoring, "memory_bytes", lambda: (0, 324_000_000))
+    assert run(["backup", "restore", str(KEPT)]) == 0

@@ -29,7 +29,7 @@ from sidecar.dev.ports import free_ports
 from sidecar.duties import scheduler
 from sidecar.host import open_files
 from sidecar.scheduling.zones import tzdata_version
-from sidecar.server import memory_guard, process, sampler, scheduled_backups
+from sidecar.server import memory_guard, process, sampler, scheduled_backups, sizing
 from sidecar.services.overview import operations
 from sidecar.tls.issue import write_certificates
 from tests.cli.agent import agent
@@ -455,11 +455,14 @@ async def evicted_history(site):
     await site.restart(limits_job_bytes_max=200_000)
 
 
-@case("so the limits are lower than their settings")
+@case("the state nears the limits that fit")
 async def short_memory(site):
     smallest = [100_000_000, "n1"]
     site.patch.setattr(memory_guard.MemoryGuard, "_find_smallest", lambda _: smallest)
+    site.patch.setitem(sizing.ROW_BYTES, "jobs", 20_000_000)
+    site.patch.setitem(sizing.WEIGHTS, "jobs", 1)
     await site.serve()
+    await apply(site.stubs, definition("report"))
     yield
     smallest[0] *= 1_000
 
@@ -473,7 +476,7 @@ async def many_elections(site, limit):
     await do("lease retire poller --reason obsolete")
 
 
-@case("fixed space for leaders", "BYTES_MAX", "BYTES_PER_TENANT_MAX")
+@case("space for leaders", "BYTES_MAX", "BYTES_PER_TENANT_MAX")
 async def large_checkpoints(site, limit):
     await site.start()
     site.patch.setattr(fullness, limit, 2_000)

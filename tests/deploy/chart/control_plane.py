@@ -108,7 +108,7 @@ class ControlPlane(ExitStack):
         (self.folder / name).mkdir()
         anywhere = {"matchExpressions": [{"key": "kubernetes.io/hostname", "operator": "Exists"}]}
         spec = {
-            "capacity": {"storage": "15Gi"},
+            "capacity": {"storage": "25Gi"},
             "accessModes": ["ReadWriteOnce"],
             "local": {"path": str(self.folder / name)},
             "nodeAffinity": {"required": {"nodeSelectorTerms": [anywhere]}},

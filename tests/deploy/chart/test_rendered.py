@@ -225,3 +225,12 @@ def test_backup_volume_fits_default_limits():
     size = claims["backups"]["resources"]["requests"]["storage"]
     # The oldest backup is deleted only after a new one is complete.
     assert int(size.removesuffix("Gi")) << 30 > (Settings().backups_kept + 1) * snapshot_bytes(Settings().limits)
+
+
+def test_documented_pins_give_the_resources_of_the_last_release(tmp_path):
+    (block,) = re.findall(r"```yaml\n(.*?)```", (DEPLOY.parent / "docs/operate/upgrade.md").read_text(), re.DOTALL)
+    (tmp_path / "pins").write_text(block)
+    voters = one(render(f"--values={tmp_path}/pins"), "StatefulSet")
+    resources = voters["template"]["spec"]["containers"][0]["resources"]
+    assert resources == {"requests": {"cpu": "250m", "memory": "512Mi"}, "limits": {"memory": "13Gi"}}
+    assert voters["volumeClaimTemplates"][0]["spec"]["resources"]["requests"]["storage"] == "5Gi"

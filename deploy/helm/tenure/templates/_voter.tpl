@@ -103,7 +103,7 @@ readinessProbe: {httpGet: {path: /readyz, port: http}, initialDelaySeconds: 15, 
 {{/* What the voter shares with the container that restores a backup. */}}
 {{- define "tenure.voterBase" -}}
 {{ include "tenure.container" . }}
-resources: {{ toJson .Values.voters.resources }}
+resources: {{ include "tenure.voterResources" . }}
 env:
   - {name: TENURE_NODE_ID, valueFrom: {fieldRef: {fieldPath: metadata.name}}}
   {{- include "tenure.env" (list (include "tenure.voterSettings" . | fromYaml) .Values.voters.settings) | indent 2 }}
@@ -117,6 +117,24 @@ volumeMounts:
   {{- if .Values.voters.restore }}
   - {name: restore, mountPath: /restore}
   {{- end }}
+{{- end }}
+
+{{/* An upgrade keeps the memory that the state may need. While a volume is enlarged, only the pods exist. */}}
+{{- define "tenure.voterResources" -}}
+{{- $name := include "tenure.name" . }}
+{{- $resources := .Values.voters.resources | default dict | deepCopy }}
+{{- $given := dict "requests" ($resources.requests | default dict) "limits" ($resources.limits | default dict) }}
+{{- $memory := dict "memory" (coalesce $given.limits.memory $given.requests.memory "1Gi") }}
+{{- $defaults := dict "requests" $memory "limits" $memory }}
+{{- $pod := dig "spec" "template" dict (lookup "apps/v1" "StatefulSet" .Release.Namespace $name) }}
+{{- range dig "spec" "containers" list ($pod | default (lookup "v1" "Pod" .Release.Namespace (print $name "-0"))) }}
+  {{- if eq .name "tenure" }}{{ $defaults = .resources | default dict }}{{ end }}
+{{- end }}
+{{- range $kind, $amounts := $given }}
+  {{- $_ := set $resources $kind (omit $amounts "memory") }}
+  {{- with $amounts.memory | default (dig $kind "memory" "" $defaults) }}{{ $_ := set (get $resources $kind) "memory" . }}{{ end }}
+{{- end }}
+{{- toJson $resources }}
 {{- end }}
 
 {{- define "tenure.voterSettings" -}}

@@ -76,7 +76,7 @@ spec:
     spec:
       {{- include "tenure.merged" (list (include "tenure.voterPod" .) $voters.pod) | nindent 6 }}
   {{- /* Claim templates cannot change, so an upgrade keeps the default size of its installation. */}}
-  {{- $sizes := dict "backups" "15Gi" }}
+  {{- $sizes := dict "data" "25Gi" "backups" "15Gi" }}
   {{- range dig "spec" "volumeClaimTemplates" list (lookup "apps/v1" "StatefulSet" .Release.Namespace $name) }}
     {{- $_ := set $sizes .metadata.name .spec.resources.requests.storage }}
   {{- end }}

@@ -65,7 +65,7 @@ class CallLog(JobListener):
         self._table: dict[OccurrenceKey, _Calls] = {}
         self._ranked: dict[str, Sorted[tuple[bool, int, OccurrenceKey]]] = {}
         self._used: dict[str, int] = {}
-        self._total = 0
+        self.total_bytes = 0
         for row in context.stored.rows(CALLS):
             self._put(row.occurrence, row.attempt, row.call)
 
@@ -81,6 +81,9 @@ class CallLog(JobListener):
 
     def size_of(self, key: OccurrenceKey) -> int:
         return self._table[key].size if key in self._table else 0
+
+    def is_half_full(self) -> bool:
+        return 2 * self.total_bytes > self._context.limits.step_bytes_max // STEP_BYTES_PART
 
     def take_out(self, rows: Sequence[Occurrence]) -> Saved:
         calls = [call for row in rows for call in self.of(row_key(row))]
@@ -115,7 +118,7 @@ class CallLog(JobListener):
 
         if key in self._table and self._table[key].size > OCCURRENCE_BYTES_MAX:
             self._shrink(self._table[key])
-        while self._total > self._context.limits.step_bytes_max // STEP_BYTES_PART:
+        while self.total_bytes > self._context.limits.step_bytes_max // STEP_BYTES_PART:
             _, largest = max((used, tenant) for tenant, used in self._used.items())
             _, _, evicted = next(iter(self._ranked[largest]))
             # This drops only the calls. The occurrence itself stays.
@@ -168,7 +171,7 @@ class CallLog(JobListener):
     def _grow(self, calls: _Calls, growth: int) -> None:
         calls.size += growth
         self._used[calls.tenant] = self._used.get(calls.tenant, 0) + growth
-        self._total += growth
+        self.total_bytes += growth
 
 
 def _eviction_rank(key: OccurrenceKey, *, succeeded: bool) -> tuple[bool, int, OccurrenceKey]:

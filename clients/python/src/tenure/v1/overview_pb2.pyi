@@ -648,6 +648,7 @@ class NodeSummary(_message.Message):
     CERTIFICATE_ENDS_WALL_MS_FIELD_NUMBER: _builtins.int
     UNREACHABLE_REASON_FIELD_NUMBER: _builtins.int
     CANNOT_VOTE_FIELD_NUMBER: _builtins.int
+    MEMORY_NEEDED_BYTES_FIELD_NUMBER: _builtins.int
     node_id: _builtins.str
     release: _builtins.str
     leader: _builtins.bool
@@ -671,6 +672,8 @@ class NodeSummary(_message.Message):
     """Why the responding node cannot reach this one. Empty if it is connected, or if the cause is unknown."""
     cannot_vote: _builtins.bool
     """True if the node is connected but does not count towards a majority, because it is stuck or has lost its data."""
+    memory_needed_bytes: _builtins.int
+    """The memory with which the node can safely restart now, or 0 if that is unknown."""
     @_builtins.property
     def warnings(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     def __init__(
@@ -693,10 +696,11 @@ class NodeSummary(_message.Message):
         certificate_ends_wall_ms: _builtins.int = ...,
         unreachable_reason: _builtins.str = ...,
         cannot_vote: _builtins.bool = ...,
+        memory_needed_bytes: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_clock_offset_ms", b"_clock_offset_ms", "clock_offset_ms", b"clock_offset_ms"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_clock_offset_ms", b"_clock_offset_ms", "cannot_vote", b"cannot_vote", "certificate_ends_wall_ms", b"certificate_ends_wall_ms", "clock_offset_ms", b"clock_offset_ms", "connected", b"connected", "disk_free_bytes", b"disk_free_bytes", "disk_total_bytes", b"disk_total_bytes", "heard_wall_ms", b"heard_wall_ms", "leader", b"leader", "memory_bytes", b"memory_bytes", "memory_max_bytes", b"memory_max_bytes", "node_id", b"node_id", "not_ready_reason", b"not_ready_reason", "release", b"release", "started_wall_ms", b"started_wall_ms", "unreachable_reason", b"unreachable_reason", "warnings", b"warnings", "write_ms", b"write_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_clock_offset_ms", b"_clock_offset_ms", "cannot_vote", b"cannot_vote", "certificate_ends_wall_ms", b"certificate_ends_wall_ms", "clock_offset_ms", b"clock_offset_ms", "connected", b"connected", "disk_free_bytes", b"disk_free_bytes", "disk_total_bytes", b"disk_total_bytes", "heard_wall_ms", b"heard_wall_ms", "leader", b"leader", "memory_bytes", b"memory_bytes", "memory_max_bytes", b"memory_max_bytes", "memory_needed_bytes", b"memory_needed_bytes", "node_id", b"node_id", "not_ready_reason", b"not_ready_reason", "release", b"release", "started_wall_ms", b"started_wall_ms", "unreachable_reason", b"unreachable_reason", "warnings", b"warnings", "write_ms", b"write_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__clock_offset_ms: _TypeAlias = _typing.Literal["clock_offset_ms"]  # noqa: Y015
     _WhichOneofArgType__clock_offset_ms: _TypeAlias = _typing.Literal["_clock_offset_ms", b"_clock_offset_ms"]  # noqa: Y015
