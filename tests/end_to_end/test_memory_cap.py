@@ -176,7 +176,7 @@ def test_smallest_voter_limits_the_cluster(tmp_path, capsys):
     small.use_prelude(f"from sidecar.duties import vitals; vitals.cgroup_bounds = lambda: [{CAP_BYTES}]")
 
     def is_safe_memory_shown(node):
-        run(["status", "--all", "--address", node.address])
+        run(["status", "--all", "-o", "wide", "--address", node.address])
         return "MB for each voter is a safe limit" in capsys.readouterr().out
 
     def lead(node):

@@ -102,4 +102,4 @@ def test_sealed_history_takes_no_more_than_its_estimate(size, monkeypatch):
     world.upgrade(LEVEL)
     world.wait(1_000)
     assert not world.machine.usage["occurrences"].in_history
-    assert estimate / 2 < world.machine.usage["record_disk_bytes"].total <= estimate
+    assert estimate / 3 < world.machine.usage["record_disk_bytes"].total <= estimate

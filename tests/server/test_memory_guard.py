@@ -67,7 +67,7 @@ class Cluster:
         """Fill a store. Return the amount at which the first warning appeared."""
         warned_at = None
         while self.settle() and self.used[kind] < self.most(kind):
-            self.used[kind] = min(self.most(kind), self.used[kind] + self.used[kind] // 50 + 1)
+            self.used[kind] = min(self.most(kind), self.used[kind] + self.used[kind] // 50 + WEIGHTS[kind] // 100)
             self.used["effects"] = self.used["live_records"]
             if warned_at is None and self.guard.warnings():
                 warned_at = self.used[kind]

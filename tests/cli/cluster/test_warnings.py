@@ -29,7 +29,7 @@ from sidecar.dev.ports import free_ports
 from sidecar.duties import scheduler
 from sidecar.host import open_files
 from sidecar.scheduling.zones import tzdata_version
-from sidecar.server import memory_guard, process, sampler, scheduled_backups, sizing
+from sidecar.server import memory_guard, process, sampler, scheduled_backups
 from sidecar.services.overview import operations
 from sidecar.tls.issue import write_certificates
 from tests.cli.agent import agent
@@ -459,10 +459,8 @@ async def evicted_history(site):
 async def short_memory(site):
     smallest = [100_000_000, "n1"]
     site.patch.setattr(memory_guard.MemoryGuard, "_find_smallest", lambda _: smallest)
-    site.patch.setitem(sizing.ROW_BYTES, "jobs", 20_000_000)
-    site.patch.setitem(sizing.WEIGHTS, "jobs", 1)
+    site.patch.setattr(memory_guard.MemoryGuard, "_measure", lambda _: 20_000_000)
     await site.serve()
-    await apply(site.stubs, definition("report"))
     yield
     smallest[0] *= 1_000
 
