@@ -455,10 +455,11 @@ async def evicted_history(site):
     await site.restart(limits_job_bytes_max=200_000)
 
 
-@case("so the limits are lower than their settings")
+@case("the state nears the limits that fit")
 async def short_memory(site):
     smallest = [100_000_000, "n1"]
     site.patch.setattr(memory_guard.MemoryGuard, "_find_smallest", lambda _: smallest)
+    site.patch.setattr(memory_guard.MemoryGuard, "_measure", lambda _: 20_000_000)
     await site.serve()
     yield
     smallest[0] *= 1_000
@@ -473,7 +474,7 @@ async def many_elections(site, limit):
     await do("lease retire poller --reason obsolete")
 
 
-@case("fixed space for leaders", "BYTES_MAX", "BYTES_PER_TENANT_MAX")
+@case("space for leaders", "BYTES_MAX", "BYTES_PER_TENANT_MAX")
 async def large_checkpoints(site, limit):
     await site.start()
     site.patch.setattr(fullness, limit, 2_000)
