@@ -264,12 +264,10 @@ class Settings:
     limits_events_max: int = _limit("events_max", "past events kept per tenant for 'tenure watch --from'", 1_000_000)
     limits_jobs_max: int = _limit("jobs_max", "maximum jobs", 1_000_000)
     limits_job_bytes_max: int = _limit(
-        "job_bytes_max", "maximum total size of job revisions, payloads, checkpoints, results and errors"
+        "job_bytes_max", "maximum total size of job revisions, and of the data of unfinished and held occurrences"
     )
     limits_job_revisions_max: int = _limit("job_revisions_max", "number of revisions per job kept for rollback", 1_000)
-    limits_occurrences_max: int = _limit(
-        "occurrences_max", "maximum occurrences, finished or not; beyond this, new occurrences are missed"
-    )
+    limits_occurrences_max: int = _limit("occurrences_max", "maximum unfinished and held occurrences")
     limits_starts_per_second_max: int = _limit("starts_per_second_max", "maximum runs started per second", 10_000)
     limits_switches_max: int = _limit("switches_max", "maximum active switches", 1_000_000)
 

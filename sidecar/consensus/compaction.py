@@ -210,12 +210,14 @@ class Compaction:
         """Note whether a burst is under way that deserves a snapshot. Slower work never adds up to one.
 
         Beside sealed rows, all work counts as a burst that has just ended. Applying it again would read the disk.
+        An erasure deserves a snapshot by itself.
         """
         work = self._application.work_applied()
         now_s = self._clock.monotonic_s()
         step_work, step_s = self._step
-        if self._application.sealed.written:
-            if self._calm_since_s is None and self._deserves_snapshot(work, burst_start=0):
+        if (sealed := self._application.sealed).written:
+            has_erased = self._keeper.stored.written < sealed.erased <= sealed.written
+            if self._calm_since_s is None and (has_erased or self._deserves_snapshot(work, burst_start=0)):
                 self._calm_since_s = now_s
         elif work - step_work >= BURST_STEP:
             self._step = (work, now_s)

@@ -51,6 +51,7 @@ class SealedState(Protocol):
 
     written: int
     unwritten_bytes: int
+    erased: int
 
     def can_read_ahead(self) -> bool: ...
     def take_query(self) -> Query | None: ...

@@ -301,7 +301,8 @@ class HistoryReads(CoordinatorReads):
     def effects_of(self, row: Occurrence) -> list[Record]:
         group = progress_key(row)
         bundle = self._find_bundle(row)
-        sealed = [] if bundle is None else self._find_records(group, bundle.list_records())
+        keys = [] if bundle is None else bundle.list_records()
+        sealed = self._find_records(group, (key for key in keys if (row.tenant, key) not in self._records.table))
         return [*self._records.effects(group), *(each for each in sealed if each.effect)]
 
     def _find_records(self, group: ProgressKey, keys: Iterable[str]) -> list[Record]:
@@ -311,7 +312,8 @@ class HistoryReads(CoordinatorReads):
     def effect_counts(self, row: Occurrence | Run) -> tuple[int, int]:
         """Return how many effects the occurrence has, and how many of them are in doubt."""
         bundle = self._find_bundle(row)
-        sealed = 0 if bundle is None else sum(until_ms > self._context.now_ms for _, until_ms in bundle.effects)
+        ends = (end for key, end in (bundle.effects if bundle else ()) if (row.tenant, key) not in self._records.table)
+        sealed = sum(until_ms > self._context.now_ms for until_ms in ends)
         return self._records.effect_count(progress_key(row)) + sealed, self._records.doubts(progress_key(row))
 
     def stood_for(self, record: Record) -> Record | None:

@@ -36,8 +36,7 @@ class Machine(Coordinator, Reads):
 
     def _recall_for(self, handler: Callable[[Any], Result], command: Command) -> Result:
         if self._sealing.last_bundle:
-            for group in recalls.list_groups(self._context, command, self._ledger.get):
-                self._sealing.recall(group)
+            recalls.recall(self._context, command, self._ledger.get)
         return handler(command)
 
     def want_rows(self, commands: Iterable[Any]) -> bool:

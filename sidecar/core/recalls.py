@@ -1,4 +1,4 @@
-"""Names the groups of finished work (jobs/sealing.py) that each command may change.
+"""Names the groups of finished work (jobs/sealing.py) that each command may change, and the effects with job scope.
 
 A node fetches them before it applies the command, and the apply recalls them before the command's handler runs. Both
 ask ``list_groups``, so they cannot disagree. A rule that finds an occurrence in another way needs it to stay in memory.
@@ -16,13 +16,14 @@ from sidecar.core.jobs import bundles
 from sidecar.core.jobs.bundles import GetRow
 from sidecar.core.jobs.occurrence_rows import progress_key
 from sidecar.core.jobs.occurrence_table import OCCURRENCES
+from sidecar.core.jobs.runs.sealed_scopes import SealedScopes, list_names
 from sidecar.core.jobs.sealing import Sealing
 from sidecar.core.kernel.context import Context
 
 _OF_RECORD = (c.BeginRecord, c.CompleteRecord, c.FailRecord, c.ResolveRecord)
 _OF_OCCURRENCE = (c.RetryOccurrence, c.ResolveOccurrence, c.CancelOccurrence)
 # ``ShortenHistory`` recalls its groups itself, one at a time.
-RECALLING = frozenset((*_OF_RECORD, *_OF_OCCURRENCE, c.SettleDue, c.BackfillJob, c.SettleRun))
+RECALLING = frozenset((*_OF_RECORD, *_OF_OCCURRENCE, c.SettleDue, c.BackfillJob, c.SettleRun, c.FailRun))
 
 
 def list_groups(context: Context, command: c.Command, get: GetRow) -> Iterable[ProgressKey]:
@@ -46,9 +47,25 @@ def list_groups(context: Context, command: c.Command, get: GetRow) -> Iterable[P
     return []
 
 
+def list_scopes(command: c.Command) -> Iterable[tuple[str, bytes]]:
+    if isinstance(command, c.BeginRecord | c.FailRun):
+        keys = [command.key] if isinstance(command, c.BeginRecord) else [each.effect for each in command.actions]
+        yield from ((command.tenant, name) for key in keys for name in list_names(command.tenant, key))
+
+
+def recall(context: Context, command: c.Command, get: GetRow) -> None:
+    for group in list_groups(context, command, get):
+        context.part(Sealing).recall(group)
+    for tenant, name in list_scopes(command):
+        context.part(SealedScopes).recall(tenant, name)
+
+
 def read_groups(context: Context, command: c.Command, get: GetRow) -> None:
     """Call ``get`` for each row that a recall for the command reads, as far as the rows at hand name them."""
     sealing = context.part(Sealing)
+    scopes = context.part(SealedScopes)
+    for tenant, name in list_scopes(command):
+        scopes.read(tenant, name, get)
     for group in list_groups(context, command, get):
         if not sealing.is_in_memory(group) and (chunks := bundles.find_chunks(group, get)):
             bundle = bundles.join(chunks)
@@ -56,3 +73,5 @@ def read_groups(context: Context, command: c.Command, get: GetRow) -> None:
             indexed = (key for row in bundle.rows(OCCURRENCES) for key in bundles.list_index_keys(row))
             for key in (*filter(None, records), *indexed):
                 get(key)
+            for scoped in bundle.scoped:
+                scopes.read(group[0], scopes.name_of(group, scoped), get)

@@ -126,6 +126,8 @@ class Record(msgspec.Struct, frozen=True, kw_only=True, array_like=True, gc=Fals
     first_key: Annotated[str, Since(Feature.FIRST_TRIES)] = ""
     # True for a sealed record that its sealed occurrence keeps past its retention.
     kept: Annotated[bool, Since(Feature.SEALED_ROWS)] = False
+    # True for an effect with job scope whose sealed occurrence names it. It may then be sealed, or in memory.
+    bundled: Annotated[bool, Since(Feature.SEALED_ROWS)] = False
 
     @property
     def group(self) -> ProgressKey | None:

@@ -82,7 +82,7 @@ from sidecar.core.coordination.record_rows import (
     size_of,
 )
 from sidecar.core.coordination.record_space import RecordSpace
-from sidecar.core.coordination.sealed_records import Listing, Read, SealedRecords, can_seal
+from sidecar.core.coordination.sealed_records import Listing, Read, SealedRecords, can_seal, can_seal_alone
 from sidecar.core.coordination.sessions import Sessions
 from sidecar.core.coordination.switches import Switches
 from sidecar.core.coordination.tenants import RESERVE_PART, Tenants
@@ -623,24 +623,37 @@ class Records(Part):
         return self.effects(group) + ([self.table[trigger_key]] if trigger_key else [])
 
     def seal_group(self, group: ProgressKey) -> list[Record]:
-        """Seal an occurrence's records, except for those with job scope, and return them as they are sealed."""
+        """Seal an occurrence's records, and return them as they are sealed. Those with job scope are only marked."""
         sealed = []
         for record in sorted(self.of_group(group), key=lambda each: each.key):
             if record.has_job_scope:
-                continue
-            if self._is_expired(record):
+                if can_seal_alone(record, self._context.now_ms):
+                    sealed.append(replace(record, bundled=True))
+                    self._put(sealed[-1])
+            elif self._is_expired(record):
                 self._forget(record)
-                continue
-            sealed.append(replace(record, kept=self._is_retained(record)))
-            self._remove(record)
-            self._sealed.add(sealed[-1])
+            else:
+                sealed.append(replace(record, kept=self._is_retained(record)))
+                self.seal(sealed[-1])
         return sealed
+
+    def seal(self, record: Record) -> None:
+        self._remove(record)
+        self._sealed.add(record)
+
+    def is_sealed(self, tenant: str, key: str) -> bool:
+        return (tenant, key) not in self.table and self._sealed.get(tenant, key) is not None
+
+    def recall(self, tenant: str, key: str) -> None:
+        record = self._sealed.get(tenant, key)
+        assert record is not None, "a sealed row leads to a record that is gone"
+        self._put(record)
 
     def recall_group(self, group: ProgressKey, keys: Iterable[str]) -> None:
         for key in keys:
-            record = self._sealed.get(group[0], key)
+            record = self._get(group[0], key)
             if record is not None and record.group == group:  # An expired key may have been used again.
-                self._put(replace(record, kept=False))
+                self._put(replace(record, kept=False, bundled=False))
 
     def list_after(self, after: RecordKey, limit: int) -> list[Record]:
         """Return the next live records of all tenants, sorted by key."""

@@ -60,6 +60,11 @@ def can_seal_in_group(record: Record) -> bool:
     return record.state in _SEALED and not record.extended and _is_composed(record.key)
 
 
+def can_seal_alone(record: Record, now_ms: int) -> bool:
+    """Return whether an effect with job scope is final, and within its retention."""
+    return record.state in _FINAL and can_seal_in_group(record) and now_ms < record.ended_ms + record.retention_ms
+
+
 def is_of_same_occurrence(key: str, other: str) -> bool:
     start = _OF_JOB.match(key)
     return start is not None and other.startswith(start[0])

@@ -8,8 +8,8 @@ Rules
   * Each limit has an extra reserve of 25% for small tenants. When the limit is reached, a tenant may still grow while
     it uses less than a quarter of the remaining reserve. One tenant that fills a limit therefore does not block the
     others, and many small tenants fit into the reserve.
-  * The history of occurrences counts as free when a tenant asks for capacity, because it is evicted afterwards
-    (jobs/eviction.py). A tenant cannot displace the history of those that use less than it needs.
+  * The history of occurrences counts as free when a tenant asks for capacity, because it gives way afterwards
+    (jobs/sealing.py, jobs/shortening.py). A tenant cannot displace the history of those that use less than it needs.
   * A new quota applies from the next request on. The tenant keeps what it already has.
   * Tenants start runs round-robin (``rank``). Priorities apply only within a tenant.
 """

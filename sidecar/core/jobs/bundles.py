@@ -6,6 +6,7 @@ Rows, by the first letter of their keys
   * ``j``, ``t``: an occurrence's ``Brief``, among those of its job and of its tenant, latest due time first.
   * ``e``: the same, on its job's *shelf*, by its end. A shelf has the occurrences that leave the history by one rule.
   * ``u``: the same, under the id of each of its runs.
+  * ``s``: the key of an effect with job scope, under its name (runs/sealed_scopes.py).
 
 Checksums are replicated, so these encodings are frozen.
 """
@@ -100,6 +101,7 @@ class Bundle(msgspec.Struct, frozen=True, array_like=True):
     effects: list[tuple[str, int]]  # the keys of the records, each with its end
     path_holds: list[str]
     trigger_key: str
+    scoped: list[str]  # the effects with job scope
     tables: dict[int, msgspec.Raw]  # the rows of each table, by its place
 
     def rows(self, table: Table[T]) -> list[T]:
@@ -140,6 +142,10 @@ def bundle_key(group: ProgressKey, chunk: int = 0) -> bytes:
 
 def run_key(tenant: str, run: str) -> bytes:
     return _start("u", tenant, run)
+
+
+def scope_key(tenant: str, job: str, end: str) -> bytes:
+    return _start("s", tenant, job, end)
 
 
 def list_index_keys(row: Occurrence) -> list[bytes]:

@@ -1,8 +1,8 @@
 """Moves finished work from memory to the sealed rows (bundles.py), and back.
 
 Rules
-  * A group is wholly in memory, or wholly sealed. Only effects with job scope always stay, because other occurrences
-    find them through an index.
+  * A group is wholly in memory, or wholly sealed. Only effects with job scope move by themselves, because other
+    occurrences use them (runs/sealed_scopes.py).
   * The history in memory has the ``RECENT_MAX`` occurrences that ended last. It has fewer while a limit on memory is
     half used. A large group is sealed at once, and so are the records of an occurrence that has left the history.
   * A command first *recalls* each group that it may change (recalls.py). So no other rule needs to know of sealed work.
@@ -22,7 +22,7 @@ from msgspec.structs import replace
 from sidecar.core.coordination.ledger import Ledger, history_sizes
 from sidecar.core.coordination.record_rows import ProgressKey, Record, size_of
 from sidecar.core.coordination.records import Records
-from sidecar.core.coordination.sealed_records import can_seal_in_group, end_of
+from sidecar.core.coordination.sealed_records import can_seal_alone, can_seal_in_group, end_of
 from sidecar.core.coordination.tenants import Tenants
 from sidecar.core.jobs import bundles
 from sidecar.core.jobs.bundles import Brief, Bundle, SealedHistory
@@ -34,6 +34,7 @@ from sidecar.core.jobs.occurrence_table import OCCURRENCES, data_size_of
 from sidecar.core.jobs.occurrences import Occurrences
 from sidecar.core.jobs.runs.call_log import CallLog
 from sidecar.core.jobs.runs.scope_index import ScopeIndex
+from sidecar.core.jobs.runs.sealed_scopes import SealedScopes
 from sidecar.core.jobs.runs.spent_effects import SpentEffects
 from sidecar.core.jobs.steps import Steps
 from sidecar.core.jobs.sweeps import SLICE_MS
@@ -67,6 +68,7 @@ class Sealing(JobListener):
         self._occurrences = context.part(Occurrences)
         self._calls = context.part(CallLog)
         self._spent = context.part(SpentEffects)
+        self._scopes = context.part(SealedScopes)
         self._erasing = context.part(Jobs).erasing
         self._usage = context.part(Tenants).usage
         self._searched = context.stored.value(SEARCHED)
@@ -98,7 +100,8 @@ class Sealing(JobListener):
         self.note_change(progress_key(row))
 
     def on_record_stored(self, record: Record) -> None:
-        if (group := record.group) and group not in self._records.retained and not record.has_job_scope:
+        is_unsealed = not record.has_job_scope or (not record.bundled and can_seal_alone(record, self._context.now_ms))
+        if (group := record.group) and group not in self._records.retained and is_unsealed:
             self.note_change(group)
 
     def on_record_removed(self, record: Record) -> None:
@@ -117,7 +120,11 @@ class Sealing(JobListener):
     # ---- the choice of groups --------------------------------------------------------------------------------------
 
     def finish_apply(self) -> None:
-        """Seal the groups that are due. No change may follow in the same apply."""
+        """Seal the work that is due. No change may follow in the same apply."""
+        self._seal_groups()
+        self._scopes.seal_unused()
+
+    def _seal_groups(self) -> None:
         is_new_slice = self._context.now_ms // SLICE_MS > self._slice
         if not (is_new_slice or self._changed):
             return
@@ -254,6 +261,9 @@ class Sealing(JobListener):
             self._occurrences.put(row)
         self._count(group[:2], rows, -1)
         self._occurrences.put_steps(group, bundle)
+        for key in bundle.scoped:
+            if self._records.is_sealed(group[0], key):
+                self._scopes.recall(group[0], self._scopes.name_of(group, key))
         self._records.recall_group(group, bundle.list_records())
         for listener in self._context.overriding(JobListener, "put_back"):
             listener.put_back(bundle)
@@ -292,6 +302,7 @@ class Sealing(JobListener):
         self._put_history(SealedHistory(*job))
 
     def on_jobs_erased(self, jobs: Iterable[Key]) -> None:
+        self._ledger.rows.erased = self._ledger.rows.serial
         for job in jobs:
             self._end_keys(job)
 
@@ -306,7 +317,8 @@ def _build_bundle(records: Sequence[Record], saved: Saved) -> Bundle:
     effects = [(each.key, each.visible_until_ms) for each in records if each.effect and not each.holds_whole_path]
     path_holds = [each.key for each in records if each.holds_whole_path]
     trigger_key = next((each.key for each in records if each.triggered), "")
-    return Bundle(effects, path_holds, trigger_key, bundles.pack_tables(saved))
+    scoped = [each.key for each in records if each.has_job_scope]
+    return Bundle(effects, path_holds, trigger_key, scoped, bundles.pack_tables(saved))
 
 
 def _with_position(history: SealedHistory, row: Occurrence) -> SealedHistory:

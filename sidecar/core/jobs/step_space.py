@@ -3,6 +3,7 @@
 Rules
   * The steps of unfinished occurrences are never evicted. So that one job cannot crowd out the others with those, it
     may take only three quarters of the space that other unfinished work leaves.
+  * The steps of ended occurrences are sealed (sealing.py). The next two rules concern only those that stay in memory.
   * Within a tenant, the names of finished steps give way first, then the results of ended occurrences, and those of
     held occurrences last. Results are taken from the job that has the most of that kind, oldest due time first.
   * Steps are taken from the largest tenant that has any to give, but never from a tenant smaller than the one in need.

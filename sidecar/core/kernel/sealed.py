@@ -58,6 +58,8 @@ class SealedRows:
         self._wanted: dict[bytes, None] = {}
         self._wanted_ms = 0  # Rows that have ended by then need no read.
         self._reading: dict[bytes, int] = {}  # the value of ``written`` at which each key's read started
+        # The last row of an erasure. The node wants a snapshot after it, because only then can it delete the content.
+        self.erased = serial if any(change.row.removes for change in unwritten) else 0
         for change in unwritten:
             self.add(change)
 

@@ -75,6 +75,7 @@ class TwoMachines(Walk):
         self.do(c.SetClusterName(cluster="test"))
         actions = (
             *(self.end_run,) * 8, *(self.trigger, self.trigger_once, self.operate, self.plain_effect) * 3,
+            *(self.scoped_effect,) * 4,
             *(self.backfill, self.resume, self.serve, self.define, self.become_due, self.settle, self.repair) * 2,
             self.switch, self.effect, self.record, self.disturb, self.set_budget, self.give_up,
         )  # fmt: skip
@@ -115,6 +116,18 @@ class TwoMachines(Walk):
             if record := self.machine.record(tenant, about["key"]):
                 done = c.CompleteRecord(**about, attempt=record.attempt, result=b"done")
                 self.do(self.pick(done, done, c.FailRecord(**about, attempt=record.attempt, retryable=True)))
+
+    def scoped_effect(self, tenant, name):
+        self.trigger(tenant, name)
+        for run in self.machine.runs(tenant, name, 0, 1):
+            key = f"{self.machine.idempotency_key(run)}-customer-{self.chance.randrange(4)}"
+            about = {"tenant": tenant, "session": run.session, "key": key}
+            self.do(c.BeginRecord(**about, placement=c.Placement(decorated=True, job_scope=True)))
+            if record := self.machine.record(tenant, key):
+                done = c.CompleteRecord(**about, attempt=record.attempt, result=run.run.encode())
+                self.do(self.pick(*(done,) * 9, c.FailRecord(**about, attempt=record.attempt, retryable=True)))
+            if self.chance.random() < 0.7:
+                self.do(c.CompleteRun(tenant=tenant, session=run.session, run=run.run, token=run.token))
 
     def settle(self, tenant, name):
         self.do(c.Tick())
@@ -167,7 +180,7 @@ def comparable(machine, record):
     is_overdue = record.ended_ms + record.retention_ms <= machine.stamp.cluster_ms
     if is_overdue and (record.retention_ms == 2_000 or not machine._records._is_retained(record)):
         return None
-    return replace(record, kept=False, expires_ms=0)
+    return replace(record, kept=False, bundled=False, expires_ms=0)
 
 
 def describe_job(machine, tenant, name):
@@ -224,4 +237,5 @@ def test_place_of_finished_work_changes_no_answer(seed, database, monkeypatch):
     machines.walk(steps=250)
 
     assert machines.node.selects > 100 and machines.removals > 0
+    assert machines.node.machine._sealing._scopes._first_row
     assert not machines.machine.sealed_histories

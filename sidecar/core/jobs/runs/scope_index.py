@@ -54,6 +54,7 @@ class ScopeIndex(Part):
         self._borrowers: dict[RecordKey, dict[ProgressKey, None]] = {}
         self._by_scope: dict[ScopeKey, dict[str, None]] = {}
         self._scopes: dict[RecordKey, ScopeKey] = {}
+        self.released: dict[ScopeKey, None] = {}  # the scopes that have lost a loan or a record in this apply
         for occurrence, key in context.stored.rows(LOANS):
             self._put_loan(occurrence, key)
         for record in self._records.table.values():
@@ -83,9 +84,20 @@ class ScopeIndex(Part):
         if record.key in self._loans.get(borrower, ()):
             return None
         refusal = self._bytes.refusal(record.tenant, _loan_size(record.key))
+        if record.bundled:  # Only the loan would keep it in memory.
+            refusal = refusal or self._records.space.check_any(record.tenant, is_new_key=False)
         if refusal is None:
             self._put_loan(borrower, record.key)
         return refusal
+
+    def list_borrowed(self, occurrence: ProgressKey) -> list[Record]:
+        found = (self._records.table.get((occurrence[0], key)) for key in self._loans.get(occurrence, ()))
+        return [record for record in found if record is not None]
+
+    def is_unused(self, record: Record) -> bool:
+        """Return whether a record is not lent, and is the only one of its scope."""
+        key = (record.tenant, record.key)
+        return key not in self._borrowers and key in self._scopes and len(self._by_scope[self._scopes[key]]) == 1
 
     def has_loans(self, occurrence: ProgressKey) -> bool:
         return occurrence in self._loans
@@ -121,6 +133,8 @@ class ScopeIndex(Part):
     def on_record_removed(self, record: Record) -> None:
         if scope := self._scopes.pop((record.tenant, record.key), None):
             unindex(self._by_scope, scope, record.key)
+            if scope in self._by_scope:
+                self.released[scope] = None
 
     def on_retention_changed(self, occurrence: ProgressKey) -> None:
         """Index an occurrence's effects again. If it can no longer continue, also end its loans."""
@@ -131,6 +145,8 @@ class ScopeIndex(Part):
             for key in self._loans.pop(occurrence, ()):
                 unindex(self._borrowers, (tenant, key), occurrence)
                 self._bytes.add(tenant, -_loan_size(key))
+                if scope := self._scopes.get((tenant, key)):
+                    self.released[scope] = None
 
     def needs(self, record: Record) -> bool:
         """Return whether another occurrence's replay needs the record, which must then outlast its retention."""

@@ -30,6 +30,7 @@ from sidecar.core.jobs.occurrences import Occurrences
 from sidecar.core.jobs.reasons import Store, Waiting, Why
 from sidecar.core.jobs.runs.commands import FailRun
 from sidecar.core.jobs.runs.rows import Run
+from sidecar.core.jobs.runs.scope_index import ScopeIndex
 from sidecar.core.jobs.runs.table import Runs
 from sidecar.core.jobs.specification import STARTING_DEADLINE_MAX_MS
 from sidecar.core.jobs.step_space import HEADROOM_PART
@@ -106,7 +107,8 @@ class SpaceWaits(JobListener):
             return own + own // HEADROOM_PART + shortage.size_bytes <= usage["step_bytes"].most(row.tenant)
         if shortage.store is Store.JOB_DATA:
             return data_size_of(row) + shortage.size_bytes <= usage["job_bytes"].most(row.tenant)
-        return self._records.space.can_ever_fit(row.tenant, self._records.effects(progress_key(row)))
+        borrowed = self._context.part(ScopeIndex).list_borrowed(progress_key(row))
+        return self._records.space.can_ever_fit(row.tenant, self._records.effects(progress_key(row)) + borrowed)
 
     def wait(self, row: Occurrence, shortage: Shortage, report: FailRun) -> None:
         """Queue the next attempt of an occurrence whose run has ended. A kill may cancel it instead."""
