@@ -99,7 +99,9 @@ def test_erasure_removes_sealed_effects(database):
         store.welcome(customers, "brief")
     assert store.in_memory == 0 and store.machine.usage["records"].total == 2
 
+    store.delete(name="brief")
     store.do(c.DeleteJob(tenant="t", name="brief", erases=True, **WHO))
+    assert store.machine.is_erasing("t", "brief")
     store.settle_down()
 
     assert not store.machine.is_erasing("t", "brief") and b"@example.com" not in read_content(database)
