@@ -296,6 +296,7 @@ async def cluster_commands(agent: Agent) -> None:
         c.SetClusterIdentity(identity="bench"),
         c.SetTzdata(version=node.machine.tzdata or "none"),
         c.AuditOperation(**WHO),
+        c.ShortenHistory(),
         c.ReportLate(tenant=agent.tenant, name=agent.job, met_ms=0, by_ms=1),
         c.RecordDelivery(number=0, tries=0),
         c.RecordMessage(sent=((0, 0, 1),)),

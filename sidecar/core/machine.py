@@ -8,17 +8,12 @@ coordinator/coordinator.py has the rules and the steps of an apply. Jobs add two
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
-from functools import partial
+from collections.abc import Iterable
 from typing import Any
 
 from sidecar.core import recalls
 from sidecar.core.coordinator.coordinator import Coordinator
-from sidecar.core.coordinator.wiring import CoordinatorWiring
-from sidecar.core.jobs.sealing import Sealing
-from sidecar.core.kernel.commands import Command
 from sidecar.core.kernel.context import Context
-from sidecar.core.kernel.results import Result
 from sidecar.core.reads import Reads
 from sidecar.core.wiring import PARTS, Wiring
 from sidecar.sealed_rows import Row
@@ -27,17 +22,6 @@ from sidecar.sealed_rows import Row
 class Machine(Coordinator, Reads):
     def wire(self, context: Context) -> Wiring:
         return Wiring(context, PARTS)
-
-    def _use(self, context: Context, wiring: CoordinatorWiring) -> None:
-        super()._use(context, wiring)
-        self._sealing = context.part(Sealing)
-        for kind in recalls.RECALLING:
-            self._handlers[kind] = partial(self._recall_for, self._handlers[kind])
-
-    def _recall_for(self, handler: Callable[[Any], Result], command: Command) -> Result:
-        if self._sealing.last_bundle:
-            recalls.recall(self._context, command, self._ledger.get)
-        return handler(command)
 
     def want_rows(self, commands: Iterable[Any]) -> bool:
         commands = list(commands)

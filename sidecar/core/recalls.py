@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from sidecar.core import commands as c
+from sidecar.core.coordination.ledger import Ledger
 from sidecar.core.coordination.record_rows import ProgressKey
 from sidecar.core.coordination.records import Records
 from sidecar.core.coordination.sealed_records import decode_record, row_key
@@ -53,8 +54,8 @@ def list_scopes(command: c.Command) -> Iterable[tuple[str, bytes]]:
         yield from ((command.tenant, name) for key in keys for name in list_names(command.tenant, key))
 
 
-def recall(context: Context, command: c.Command, get: GetRow) -> None:
-    for group in list_groups(context, command, get):
+def recall(context: Context, command: c.Command) -> None:
+    for group in list_groups(context, command, context.part(Ledger).get):
         context.part(Sealing).recall(group)
     for tenant, name in list_scopes(command):
         context.part(SealedScopes).recall(tenant, name)

@@ -47,7 +47,6 @@ BOUNDS = {
     "sidecar.services.diagnoses.health.PASSED_OVER_MAX": 5,
     "sidecar.services.diagnoses.health.RECENT_SCAN_MAX": 5,
     "sidecar.services.overview.history.SCAN_MAX": 8,
-    "sidecar.services.overview.history.SCAN_STEP": 4,
     "sidecar.services.overview.operations.RECENT_SCAN_MAX": 5,
     "sidecar.services.overview.operations.SHOWN_MAX": 3,
 }

@@ -125,6 +125,7 @@ class Coordinator(CoordinatorReads):
             handlers = part.handlers()
             assert not self._handlers.keys() & handlers.keys(), f"{type(part).__name__} has a command of another part"
             self._handlers |= handlers
+        self._handlers |= wiring.wrap_handlers(self._handlers)
 
     @property
     def commands(self) -> tuple[type[Command], ...]:

@@ -33,7 +33,7 @@ from sidecar.core.coordination.tenants import Tenants
 from sidecar.core.kernel.context import Context
 from sidecar.core.kernel.events import Kind
 from sidecar.core.kernel.identity import Author
-from sidecar.core.kernel.part import EndedSession, Part
+from sidecar.core.kernel.part import EndedSession, Handlers, Part
 from sidecar.core.kernel.results import (
     Done,
     Rejected,
@@ -80,6 +80,10 @@ class CoordinatorWiring(SessionCallbacks, SwitchCallbacks, Attachments):
         self._switches = context.part(Switches)
         self._leases = context.part(Leases)
         context.part(RecordCommands)  # fail now if it is missing
+
+    def wrap_handlers(self, handlers: Handlers) -> Handlers:
+        """Return replacements for the handlers that need a preparation."""
+        return {}
 
     def expire_session(self, row: Session) -> None:
         self.on_session_expiring(row)

@@ -10,6 +10,7 @@ Rules
 
 from __future__ import annotations
 
+from abc import ABC, abstractmethod
 from collections.abc import Callable
 
 from msgspec.structs import replace
@@ -24,11 +25,26 @@ from sidecar.core.jobs.occurrence_rows import UNFINISHED, Occurrence, progress_k
 from sidecar.core.jobs.occurrence_table import COLLECTION_MS, history_age_ms
 from sidecar.core.jobs.occurrences import Occurrences
 from sidecar.core.jobs.sealing import Sealing
-from sidecar.core.jobs.sweeps import SLICE_MS
+from sidecar.core.jobs.sweeps import SLICE_MS, Slice
 from sidecar.core.kernel.context import Context
+from sidecar.core.kernel.levels import Feature
 from sidecar.core.kernel.ordering import Key
 from sidecar.core.kernel.part import Handlers, Part
 from sidecar.core.kernel.results import Done
+from sidecar.core.kernel.snapshot import Saved, Value
+
+EVICTED = Value(21, Slice, Slice(), since=Feature.HISTORY_GIVES_WAY)
+
+
+class GradualEviction(ABC):
+    """The seam for history that gives way to the limits on memory. legacy/ implements it."""
+
+    @abstractmethod
+    def has_excess(self) -> bool: ...
+
+    @abstractmethod
+    def evict(self, current: Slice) -> Slice:
+        """Evict as much as the current slice of time allows, and return that slice."""
 
 
 def due_ms_of(row: Occurrence | Brief, shelf: Shelf, job: Job | None) -> int:
@@ -45,6 +61,14 @@ class Shortening(Part):
         self._jobs = context.part(Jobs)
         self._disk = context.part(Tenants).usage["record_disk_bytes"]
         self._surplus = self._occurrences.history_order.surplus
+        self._old_eviction = context.seam(GradualEviction)
+        self._slice = context.stored.value(EVICTED)
+
+    def collect_state(self) -> Saved:
+        return {EVICTED: self._slice}
+
+    def after_request(self) -> None:
+        self._slice = self._old_eviction.evict(self._slice)
 
     def handlers(self) -> Handlers:
         return {ShortenHistory: self.shorten}
@@ -91,7 +115,10 @@ class Shortening(Part):
             self._occurrences.remove(row)
 
     def next_deadline_ms(self) -> int | None:
-        return self._context.now_ms + SLICE_MS if self._has_expired_surplus() else None
+        now_ms = self._context.now_ms
+        if self._old_eviction.has_excess():  # A slice ends no later than the time below.
+            return max(now_ms, self._slice.ends_ms)
+        return now_ms + SLICE_MS if self._has_expired_surplus() else None
 
     def next_expiry_ms(self) -> int | None:
         return self._surplus.first()[0] + COLLECTION_MS if self._surplus and not self._has_expired_surplus() else None

@@ -16,6 +16,8 @@ Rules
 
 from __future__ import annotations
 
+from functools import cached_property
+
 from sidecar.core.coordination.records import Records
 from sidecar.core.coordination.tenants import Tenants, Usage
 from sidecar.core.jobs import sweeps
@@ -23,47 +25,40 @@ from sidecar.core.jobs.history_order import Shelf, Standing, standing_of
 from sidecar.core.jobs.occurrence_rows import Occurrence, progress_key
 from sidecar.core.jobs.occurrence_table import COLLECTION_MS
 from sidecar.core.jobs.occurrences import Occurrences
+from sidecar.core.jobs.shortening import GradualEviction
 from sidecar.core.jobs.steps import Steps
 from sidecar.core.jobs.sweeps import Slice
 from sidecar.core.kernel.context import Context
 from sidecar.core.kernel.levels import Feature
-from sidecar.core.kernel.part import Part
-from sidecar.core.kernel.snapshot import Saved, Value
 
 FRESH_MS = 3_600_000
 
-EVICTED = Value(21, Slice, Slice(), since=Feature.HISTORY_GIVES_WAY)
 
-
-class Level10Eviction(Part):
+class Level10Eviction(GradualEviction):
     def __init__(self, context: Context) -> None:
-        super().__init__(context)
-        self._records = context.part(Records)
-        self._steps = context.part(Steps)
-        self._occurrences = context.part(Occurrences)
-        self._order = self._occurrences.history_order
-        self._rows = context.part(Tenants).usage["occurrences"]
-        self._bytes = context.part(Tenants).usage["job_bytes"]
-        self._slice = context.stored.value(EVICTED)
+        self._context = context
 
-    def collect_state(self) -> Saved:
-        return {EVICTED: self._slice}
+    @cached_property
+    def _occurrences(self) -> Occurrences:
+        return self._context.part(Occurrences)
 
-    def after_request(self) -> None:
+    def has_excess(self) -> bool:
+        return self._find_excess() is not None
+
+    def evict(self, current: Slice) -> Slice:
         now_ms = self._context.now_ms
         while excess := self._find_excess():
-            if self._slice.ends_ms <= now_ms:
-                self._slice = Slice(now_ms + sweeps.SLICE_MS)
-            if self._slice.rows >= sweeps.ROWS_PER_SLICE:
-                return
-            self._slice = Slice(self._slice.ends_ms, self._slice.rows + self._evict(*excess))
-
-    def next_deadline_ms(self) -> int | None:
-        return max(self._context.now_ms, self._slice.ends_ms) if self._find_excess() else None
+            if current.ends_ms <= now_ms:
+                current = Slice(now_ms + sweeps.SLICE_MS)
+            if current.rows >= sweeps.ROWS_PER_SLICE:
+                break
+            current = Slice(current.ends_ms, current.rows + self._evict(*excess))
+        return current
 
     def _find_excess(self) -> tuple[Usage, str] | None:
         if Feature.HISTORY_GIVES_WAY <= self._context.level < Feature.SEALED_ROWS:
-            for usage in (self._rows, self._bytes):
+            for kind in ("occurrences", "job_bytes"):
+                usage = self._context.part(Tenants).usage[kind]
                 if tenant := usage.tenant_to_shorten():
                     return usage, tenant
         return None
@@ -82,7 +77,8 @@ class Level10Eviction(Part):
             occurrences.drop_large(row)
             return 1
         progress = progress_key(row)
-        touched = 1 + row.attempt + len(self._steps.of(progress)) + self._records.effect_count(progress)
+        steps = self._context.part(Steps).of(progress)
+        touched = 1 + row.attempt + len(steps) + self._context.part(Records).effect_count(progress)
         occurrences.evict(row)
         return touched
 
@@ -100,7 +96,7 @@ class Level10Eviction(Part):
         if 2 * droppable >= history and (large := occurrences.first_ended(tenant, standings, large=True)):
             return large, True
 
-        if usage is self._rows and (key := occurrences.next_to_expire(tenant)):
+        if usage.kind == "occurrences" and (key := occurrences.next_to_expire(tenant)):
             row = occurrences.oldest(key)
             if standing_of(row) in standings and not (has_spared_work and self._ended_within(row, COLLECTION_MS)):
                 return row, False
@@ -116,7 +112,7 @@ class Level10Eviction(Part):
 
     def _within_half(self, usage: Usage, tenant: str, standing: Standing) -> Shelf | None:
         """Return the tenant's rows of a standing, if it has any and they take at most half of its history."""
-        shelf = self._order.shelves.get((tenant, standing))
+        shelf = self._occurrences.history_order.shelves.get((tenant, standing))
         return shelf if shelf and 2 * shelf.amounts[usage.kind] <= usage.in_history[tenant] else None
 
     def _ended_within(self, row: Occurrence, ms: int) -> bool:

@@ -5,6 +5,7 @@ from msgspec.structs import replace
 
 from chaos.sim import thresholds
 from sidecar.core import commands as c
+from sidecar.core.coordination.ledger import UNWRITTEN
 from sidecar.core.jobs import erasure, sweeps
 from sidecar.core.jobs.runs.commands import Call, CallState, HolderCommand, Notice
 from sidecar.core.jobs.specification import ApprovalCondition, ApprovalPolicy, Decision, Overlap
@@ -12,6 +13,7 @@ from sidecar.core.kernel.identity import Author, Role
 from sidecar.core.kernel.results import Reason, Rejected
 from tests.core.job_world import WHO, World
 from tests.core.restart_walks import Walk
+from tests.core.sealed_node import SealedNode
 
 MARK = "MARKER"
 DATA = MARK.encode()
@@ -21,7 +23,8 @@ PAGER = "https://events.pagerduty.com/v2/enqueue#routing_key=k"
 
 
 def marked_tables(machine, mark=MARK):
-    saved = machine.collect_state().items()
+    # Removed rows leave with the next write. test_sealed_space.py checks the database.
+    saved = (machine.collect_state() | {UNWRITTEN: machine.sealed.latest.values()}).items()
     return [slot for slot, rows in saved if mark in repr(list(rows) if hasattr(rows, "__iter__") else rows)]
 
 
@@ -297,10 +300,17 @@ class ErasingWalk(Walk):
             self.twins.restart()
             self.now_ms += sweeps.SLICE_MS
             self.do(c.Tick())
+            self.lead()
         assert marked_tables(self.machine, f"{MARK}-{tenant}-{name}") == []
         assert self.effects_beside(tenant, name) == others
         self.erased += 1
         self.define(tenant, name)
+
+    def lead(self):
+        """Do the leader's part of an erasure."""
+        node = SealedNode(self.machine, None)
+        node.apply_entry = lambda stamp, commands: [(self.do(*commands), ())]
+        node.run_duty()
 
     def effects_beside(self, *job):
         rows = self.machine._records.table.values()

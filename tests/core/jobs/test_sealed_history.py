@@ -30,7 +30,8 @@ class TwoMachines(Walk):
         super().__init__(seed)
         limits = c.Limits(starts_per_second_max=1_000)
         self.machine = Machine(limits)
-        self.machine._sealing.finish_apply = self.machine._sealing._changed.clear
+        never = self.machine._wiring._sealing
+        never.finish_apply = never._changed.clear
         self.node = SealedNode(Machine(limits), database)
         self.node.between_runs = lambda: self.node.write(self.pick(0, 0, 3))
         self.entry = []
@@ -237,5 +238,5 @@ def test_place_of_finished_work_changes_no_answer(seed, database, monkeypatch):
     machines.walk(steps=250)
 
     assert machines.node.selects > 100 and machines.removals > 0
-    assert machines.node.machine._sealing._scopes._first_row
+    assert machines.node.machine._wiring._sealing._scopes._first_row
     assert not machines.machine.sealed_histories
