@@ -19,6 +19,7 @@ from sidecar.core.extensions.budgets.run_costs import RUN_COSTS, RunCost, RunCos
 from sidecar.core.jobs import bundles
 from sidecar.core.jobs.bundles import Brief, Bundle, Kept, Position, SealedHistory, Shelf
 from sidecar.core.jobs.erasure import Erasure
+from sidecar.core.jobs.job_records import JobRecords
 from sidecar.core.jobs.jobs import AHEAD_MS, Job
 from sidecar.core.jobs.occurrence_rows import Occurrence, OccurrenceKey, OccurrenceState, progress_key, row_key
 from sidecar.core.jobs.occurrences import Occurrences
@@ -29,6 +30,7 @@ from sidecar.core.jobs.steps import LOSSES, Loss, Steps, StoredStep, list_since
 from sidecar.core.kernel.context import Context
 from sidecar.core.kernel.ordering import Key
 from sidecar.core.kernel.sealed import NotFetched
+from sidecar.core.kernel.sealed_view import Span
 from sidecar.core.kernel.snapshot import Table
 
 RECORD_BYTES_MAX = 8 << 20
@@ -39,6 +41,8 @@ Listed = Occurrence | Brief
 
 
 class HistoryReads(CoordinatorReads):
+    _records: JobRecords
+
     def bind(self, context: Context) -> None:
         super().bind(context)
         self._occurrences = context.part(Occurrences)
@@ -46,6 +50,11 @@ class HistoryReads(CoordinatorReads):
         self._calls = context.part(CallLog)
         self._actions = context.part(Actions)
         self.run_costs = context.part(RunCosts)  # Code outside the core must not change it.
+
+    @property
+    def read_bytes(self) -> int:
+        """The size of the sealed work that the running read has asked for."""
+        return self._occurrences.get_view().used_bytes
 
     # ---- single occurrences ------------------------------------------------------------------------------------------
 
@@ -68,7 +77,7 @@ class HistoryReads(CoordinatorReads):
         """Return the whole of a listed occurrence, or None if the view lacks it."""
         if isinstance(row, Occurrence):
             return row
-        self._ledger.get_view().used_bytes += row.size_bytes
+        self._occurrences.get_view().used_bytes += row.size_bytes
         return next((each for each in self.sharing_progress(row) if each.sequence == row.sequence), None)
 
     def sharing_progress(self, row: Listed) -> list[Occurrence]:
@@ -126,7 +135,7 @@ class HistoryReads(CoordinatorReads):
         history = self._occurrences.sealed.get((tenant, job))
         if history is not None and history.counts and history.newest[0] >= since_ms:
             span = bundles.due_span(tenant, job, before, since_ms, notable=notable)
-            briefs = (bundles.read_brief(row.body) for row in self._ledger.get_view().scan(span, step))
+            briefs = (bundles.read_brief(row.body) for row in self._occurrences.get_view().scan(span, step))
             yield from (each for each in briefs if _position_of(each) != before)
 
     def walk_sealed_of_tenant(
@@ -135,13 +144,13 @@ class HistoryReads(CoordinatorReads):
         """Yield a tenant's sealed occurrences from ``latest`` on, latest due time first, and then by job."""
         if self._occurrences.sealed:
             span = bundles.due_span(tenant, "", latest, 0, notable=notable)
-            yield from (bundles.read_brief(row.body) for row in self._ledger.get_view().scan(span, step))
+            yield from (bundles.read_brief(row.body) for row in self._occurrences.get_view().scan(span, step))
 
     def walk_shelf(self, job: Key, shelf: Shelf, step: int, *, latest_first: bool = False) -> Iterator[Brief]:
         """Yield the sealed occurrences of a shelf, by their ends."""
         if self._occurrences.count_sealed(job, shelf):
             span = bundles.shelf_span(job, shelf)._replace(is_descending=latest_first)
-            yield from (bundles.read_brief(row.body) for row in self._ledger.get_view().scan(span, step))
+            yield from (bundles.read_brief(row.body) for row in self._occurrences.get_view().scan(span, step))
 
     def _load_all(self, rows: Iterable[Listed], step: int) -> Iterator[Occurrence]:
         """Yield the whole occurrences. Once the view lacks one, only request the next few."""
@@ -233,7 +242,7 @@ class HistoryReads(CoordinatorReads):
 
     def walk_groups(self, job: Key, step: int) -> Iterator[tuple[ProgressKey, int]]:
         """Yield the group and the size of each row of a job's bundles."""
-        rows = self._ledger.get_view().scan(bundles.bundle_span(job), step)
+        rows = self._occurrences.get_view().scan(bundles.bundle_span(job), step)
         return ((bundles.group_in(row.key, job), len(row.body)) for row in rows)
 
     # ---- what belongs to an occurrence -------------------------------------------------------------------------------
@@ -340,7 +349,7 @@ class HistoryReads(CoordinatorReads):
         """Return up to ``limit`` records, sorted by key. Large sealed ones end the list early."""
         found = self._records.page(tenant, prefix, after, limit, None)
         bytes_left = RECORD_BYTES_MAX
-        for row in islice(self._ledger.get_view().scan(record_span(tenant, prefix, after), limit), limit):
+        for row in islice(self._occurrences.get_view().scan(Span(*record_span(tenant, prefix, after)), limit), limit):
             if (record := decode_record(row)).visible_until_ms > self._context.now_ms:
                 found.append(record)
             bytes_left -= len(row.body)

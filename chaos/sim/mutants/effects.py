@@ -16,6 +16,7 @@ from sidecar.core.coordination.record_rows import Record, RecordState
 from sidecar.core.coordination.records import Records
 from sidecar.core.coordination.restored import Restoration
 from sidecar.core.jobs import occurrence_table
+from sidecar.core.jobs.job_records import JobRecords
 from sidecar.core.jobs.occurrence_rows import Occurrence
 from sidecar.core.jobs.occurrences import Occurrences
 from sidecar.core.jobs.repeats import Repeats
@@ -81,7 +82,7 @@ def backfill_a_forgotten_success() -> Patches:
 @register_mutant("effects", breaks="effect-twice")
 def trust_keys_after_an_eviction() -> Patches:
     """Let a retry whose steps were evicted skip effects with a key, although the new results can change the keys."""
-    yield Records, "require_path", lambda self, effects, after_loss=False: None
+    yield JobRecords, "require_path", lambda self, effects, after_loss=False: None
 
 
 @register_mutant("effects", breaks="step-twice")
@@ -104,7 +105,11 @@ def ignore_another_occurrences_doubt() -> Patches:
 def skip_the_lookup_after_another_occurrence() -> Patches:
     """Number an effect with job scope as a first try, although another occurrence's try may have happened."""
     begin = Records.begin
-    yield Records, "begin", lambda self, command, earlier_tries=0, first_key="": begin(self, command, 0, first_key)
+    yield (
+        Records,
+        "begin",
+        lambda self, command, earlier_tries=0, *given, **named: begin(self, command, 0, *given, **named),
+    )
 
 
 # ---- the client ------------------------------------------------------------------------------------------------------

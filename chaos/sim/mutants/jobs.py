@@ -12,6 +12,7 @@ from chaos.sim.mutants.registry import Patches, register_mutant
 from sidecar.core.coordination.records import Records
 from sidecar.core.extensions.gates import Gates
 from sidecar.core.jobs.holds import Holds
+from sidecar.core.jobs.job_records import JobRecords
 from sidecar.core.jobs.jobs import Jobs
 from sidecar.core.jobs.limits.start_rate import STARTED, StartRate
 from sidecar.core.jobs.occurrence_rows import progress_key
@@ -165,7 +166,7 @@ def iterate_over_a_set() -> Patches:
 @register_mutant("jobs-effects", breaks="doubt-ignored")
 def finish_despite_a_doubt() -> Patches:
     """Let an occurrence succeed or fail although the outcome of one of its effects is unknown."""
-    yield Records, "doubts", lambda self, occurrence: 0
+    yield JobRecords, "doubts", lambda self, occurrence: 0
 
 
 @register_mutant("jobs-effects", breaks="doubt-stuck")

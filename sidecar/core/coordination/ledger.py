@@ -10,6 +10,7 @@ Rules
 from __future__ import annotations
 
 from operator import add, neg
+from typing import TYPE_CHECKING
 
 import msgspec
 from msgspec.structs import astuple
@@ -21,9 +22,11 @@ from sidecar.core.kernel.context import STAMP, Context
 from sidecar.core.kernel.levels import Feature
 from sidecar.core.kernel.part import Part
 from sidecar.core.kernel.sealed import Change, SealedRows
-from sidecar.core.kernel.sealed_view import View
 from sidecar.core.kernel.snapshot import Saved, Table, Value
 from sidecar.sealed_rows import FOREVER_MS, Moment, Row, Totals, add_to, checksum_of
+
+if TYPE_CHECKING:
+    from sidecar.core.kernel.sealed_view import View
 
 LineKey = tuple[int, str]
 Sizes = tuple[int, int, int, int]  # the fields of a line from ``records`` to ``history_bytes``
@@ -89,9 +92,6 @@ class Ledger(Part):
     def get(self, key: bytes) -> Row | None:
         """Return a key's row. Raise NotFetched if only the database can tell, and no read with a view is running."""
         return self.view.get(key) if self.view else self.rows.get(key, self._context.now_ms)
-
-    def get_view(self) -> View:
-        return self.view or View(self.rows, can_wait=False).start_run(self._context.now_ms)
 
     def seal(self, tenant: str, key: bytes, until_ms: int, body: bytes, sizes: Sizes, *, is_flagged: bool) -> None:
         """Add a row under a key that has none."""

@@ -30,7 +30,7 @@ Rules
   * While the fleet or the tenant is killed, no attempt can begin. Attempts can still fail, and unfenced attempts can
     still complete.
 
-Rules for the records of jobs, which a reader of plain keys can skip. The files that they name are in jobs/runs.
+Rules for jobs, which a reader of plain keys can skip. Their code is in jobs/job_records.py and jobs/runs.
   * The record of an occurrence's effect (progress.py) is kept past its retention while the occurrence can continue.
   * The key of a trigger is a completed record, which is kept past its retention while its occurrence is in the table.
     If its caller chose the retention, that applies only while the occurrence is unfinished or held.
@@ -52,7 +52,6 @@ from __future__ import annotations
 
 import heapq
 from abc import ABC, abstractmethod
-from collections.abc import Iterable
 from itertools import islice
 from typing import Any, Protocol
 
@@ -63,7 +62,6 @@ from sidecar.core.coordination.commands import (
     CompleteRecord,
     FailRecord,
     OwnerLoss,
-    Placement,
     Resolution,
     ResolveRecord,
 )
@@ -77,12 +75,11 @@ from sidecar.core.coordination.record_rows import (
     RecordKey,
     RecordState,
     RetentionKind,
-    TriggerEnd,
     placement_size,
     size_of,
 )
 from sidecar.core.coordination.record_space import RecordSpace
-from sidecar.core.coordination.sealed_records import Listing, Read, SealedRecords, can_seal, can_seal_alone
+from sidecar.core.coordination.sealed_records import Listing, Read, SealedRecords, can_seal
 from sidecar.core.coordination.sessions import Sessions
 from sidecar.core.coordination.switches import Switches
 from sidecar.core.coordination.tenants import RESERVE_PART, Tenants
@@ -92,7 +89,7 @@ from sidecar.core.kernel.deadlines import Deadlines
 from sidecar.core.kernel.events import Kind
 from sidecar.core.kernel.field_bounds import RETENTION_DEFAULT_MS, RETENTION_LONG_MS
 from sidecar.core.kernel.levels import Feature
-from sidecar.core.kernel.ordering import Key, SortedKeys, unindex
+from sidecar.core.kernel.ordering import SortedKeys, unindex
 from sidecar.core.kernel.part import EndedSession, Part
 from sidecar.core.kernel.results import (
     BeginOutcome,
@@ -316,107 +313,6 @@ class Records(Part):
             return RetentionKind.DEFAULT
         return RetentionKind.UNTIL_SUCCESS if self._context.has(Feature.LASTING_KEYS) else RetentionKind.DECORATED
 
-    def add_trigger_key(
-        self, key: str, fingerprint: bytes, occurrence: ProgressKey, retention_ms: int
-    ) -> Rejected | None:
-        """Store a trigger's unused key, so that a repeat finds ``occurrence``. Reject a key that does not fit."""
-        tenant = occurrence[0]
-        self._current(tenant, key)  # removes an expired record
-        default_ms = RETENTION_DEFAULT_MS if self._old_retention.denies_month() else RETENTION_LONG_MS
-        record = Record(
-            tenant=tenant,
-            key=key,
-            state=RecordState.IN_PROGRESS,
-            attempt=1,
-            owner="",
-            fingerprint=fingerprint,
-            owner_loss=OwnerLoss.RETRY,
-            retention_ms=retention_ms or default_ms,
-            retention_kind=RetentionKind.GIVEN_TO_TRIGGER if retention_ms else RetentionKind.GIVEN,
-            begun_ms=self._context.now_ms,
-            triggered=occurrence,
-        )
-        # No work belongs to the record. Completing it at once starts its retention.
-        record = self._with_outcome(record, RecordState.COMPLETED)
-        refusal = self.space.check_rows(tenant, 1, is_new_key=True)
-        refusal = refusal or self._check_capacity(record, is_new_key=True)
-        if refusal is None:
-            self._put(record)
-        return refusal
-
-    def note_trigger_end(self, occurrence: ProgressKey, end: TriggerEnd) -> None:
-        """Store an occurrence's end beside its trigger's key, if it has one. No index or size depends on it."""
-        if record := self.trigger_key_of(occurrence):
-            self.table[record.tenant, record.key] = replace(record, trigger_end=end)
-
-    def add_rejection(self, key: str, occurrence: tuple[str, str, int, int], error: str) -> None:
-        """Store a person's rejection under an unused key. No limit applies, because a decision must not be lost."""
-        record = Record(
-            tenant=occurrence[0],
-            key=key,
-            state=RecordState.IN_PROGRESS,
-            attempt=1,
-            owner="",
-            fingerprint=b"",
-            owner_loss=OwnerLoss.RETRY,
-            retention_ms=RETENTION_LONG_MS,
-            begun_ms=self._context.now_ms,
-            rejected_for=occurrence,
-        )
-        self._put(self._with_outcome(record, RecordState.FAILED, error=error))
-
-    def discard(self, tenant: str, key: str) -> None:
-        if record := self.table.get((tenant, key)):
-            self._remove(record)
-
-    def add_job_scope(self, record: Record) -> None:
-        """Give an effect job scope, and the retention that belongs to it."""
-        if record.effect is None or record.has_job_scope:
-            return
-        effect = replace(record.effect, placement=replace(record.effect.placement, job_scope=True))
-        retention_ms = max(record.retention_ms, RETENTION_LONG_MS)
-        expires_ms = record.expires_ms
-        if expires_ms:  # A record without an outcome never expires.
-            expires_ms = max(expires_ms, record.ended_ms + retention_ms)
-        record = _without_extension(record)
-        self._put(replace(record, effect=effect, retention_ms=retention_ms, expires_ms=expires_ms))
-
-    def end_month(self, record: Record) -> None:
-        """Let a spent effect expire in a day or, if it was extended, when it would have without the extension."""
-        now_ms = self._context.now_ms
-        expires_ms = (record.counted_until_ms or now_ms) if record.extended else now_ms + RETENTION_DEFAULT_MS
-        self._put(replace(_without_extension(record), retention_ms=RETENTION_DEFAULT_MS, expires_ms=expires_ms))
-
-    def link(self, tenant: str, key: str, effect: Effect, begun: RecordBegun) -> RecordBegun:
-        """Mark a record as an effect of an occurrence. ``begun`` is the result of ``begin``, and is returned."""
-        record = self._get(tenant, key)
-        assert record is not None
-        if self._old_doubts.is_stored(record):
-            # An older client reported this doubt as a final failure. Now that it is an effect, make it a doubt.
-            record = self._with_outcome(replace(record, effect=effect), RecordState.UNKNOWN, error=record.error)
-            self._put(record)
-            return self.answer_from(record)
-
-        earlier = record.effect
-        if earlier is None:
-            linked = effect
-        elif begun.outcome is BeginOutcome.NEW:
-            linked = _inherit(effect, earlier)
-        elif record.state in AWAITING_OUTCOME:
-            # The run has started no attempt, so only note that it has reached the effect.
-            linked = _inherit(replace(earlier, run=effect.run), earlier)
-        else:
-            return begun  # The run only reuses a known outcome, so the link stays as it is.
-        self._put(replace(record, effect=linked))
-        return begun
-
-    def put_in_doubt(self, tenant: str, key: str, error: str) -> RecordBegun:
-        """Mark the outcome of a running attempt as unknown. Return the result that ``begin`` now gives."""
-        record = self._with_outcome(self.table[(tenant, key)], RecordState.UNKNOWN, error=error)
-        self._put(record)
-        self._emit(Kind.RECORD_FAILED, record, cause="in doubt")
-        return self.answer_from(record)
-
     def complete(self, command: CompleteRecord) -> RecordCompleted | Rejected:
         """Store an attempt's result. A late outcome is checked against the lost session, which owns the attempt."""
         record = self._attempt(command.tenant, command.key, command.lost_session or command.session, command.attempt)
@@ -555,17 +451,6 @@ class Records(Part):
             self._put(lost)
             self._emit(Kind.RECORD_OWNER_LOST, lost, cause="retry" if retry else "unknown")
 
-    def retain(self, occurrence: ProgressKey, change: int) -> None:
-        """Add ``change`` to the number of rows that still need an occurrence's effects."""
-        before = self.retained.pop(occurrence, 0)
-        after = before + change
-        if after:
-            self.retained[occurrence] = after
-        retention_starts_or_ends = before == 0 or after == 0
-        if retention_starts_or_ends:
-            for follower in self.followers:
-                follower.on_retention_changed(occurrence)
-
     def remove_expired(self, *, is_tick: bool) -> None:
         """Remove a batch of expired records, including retryable ones."""
         now_ms = self._context.now_ms
@@ -614,51 +499,6 @@ class Records(Part):
     def _expires_ms(self, key: RecordKey) -> int | None:
         record = self.table.get(key)
         return None if record is None else record.counted_until_ms or record.expires_ms or None
-
-    # ---- the records of an occurrence that is sealed (jobs/sealing.py) -------------------------------------------
-
-    def of_group(self, group: ProgressKey) -> list[Record]:
-        """Return an occurrence's effects and its trigger's key, even those that have expired."""
-        trigger_key = self.trigger_keys.get(group[:2], {}).get(group)
-        return self.effects(group) + ([self.table[trigger_key]] if trigger_key else [])
-
-    def seal_group(self, group: ProgressKey) -> list[Record]:
-        """Seal an occurrence's records, and return them as they are sealed. Those with job scope are only marked."""
-        sealed = []
-        for record in sorted(self.of_group(group), key=lambda each: each.key):
-            if record.has_job_scope:
-                if can_seal_alone(record, self._context.now_ms):
-                    sealed.append(replace(record, bundled=True))
-                    self._put(sealed[-1])
-            elif self._is_expired(record):
-                self._forget(record)
-            else:
-                sealed.append(replace(record, kept=self._is_retained(record)))
-                self.seal(sealed[-1])
-        return sealed
-
-    def seal(self, record: Record) -> None:
-        self._remove(record)
-        self._sealed.add(record)
-
-    def is_sealed(self, tenant: str, key: str) -> bool:
-        return (tenant, key) not in self.table and self._sealed.get(tenant, key) is not None
-
-    def recall(self, tenant: str, key: str) -> None:
-        record = self._sealed.get(tenant, key)
-        assert record is not None, "a sealed row leads to a record that is gone"
-        self._put(record)
-
-    def recall_group(self, group: ProgressKey, keys: Iterable[str]) -> None:
-        for key in keys:
-            record = self._get(group[0], key)
-            if record is not None and record.group == group:  # An expired key may have been used again.
-                self._put(replace(record, kept=False, bundled=False))
-
-    def list_after(self, after: RecordKey, limit: int) -> list[Record]:
-        """Return the next live records of all tenants, sorted by key."""
-        keys = heapq.merge(*(order.starting_at(after) for order in self._order.values()))
-        return [self.table[key] for key in islice((key for key in keys if key != after), limit)]
 
     # ---- sealing the records of older releases -------------------------------------------------------------------
 
@@ -710,14 +550,6 @@ class Records(Part):
         live = self.page(tenant, prefix, after, limit, state)
         return self._sealed.plan_page(tenant, prefix, after, limit, state, live)
 
-    def trigger_key_of(self, occurrence: ProgressKey) -> Record | None:
-        key = self.trigger_keys.get(occurrence[:2], {}).get(occurrence)
-        return None if key is None else self.find(*key)
-
-    def first_of_job(self, job: Key, *, is_open: bool) -> Record | None:
-        """Return one of the job's records that is running or in doubt (``is_open``), or one that is neither."""
-        return next((self.table[key] for key in self._of_job.get((*job, is_open), ())), None)
-
     def _is_expired(self, record: Record) -> bool:
         expires_ms = record.expires_ms
         if record.retention_kind is RetentionKind.GIVEN_TO_TRIGGER:  # Its stored expiry may have been postponed.
@@ -738,46 +570,8 @@ class Records(Part):
             return True
         return any(follower.needs(record) for follower in self.followers)
 
-    def effects(self, occurrence: ProgressKey) -> list[Record]:
-        return [self.table[key] for key in self._effects.get(occurrence, ())]
-
     def effect_count(self, occurrence: ProgressKey) -> int:
         return len(self._effects.get(occurrence, ())) - len(self._path_holds.get(occurrence, ()))
-
-    def has_records(self, occurrence: ProgressKey) -> bool:
-        """Return whether an occurrence has an effect or a hold of its whole path."""
-        return occurrence in self._effects
-
-    def doubts(self, occurrence: ProgressKey) -> int:
-        """Return how many effects of an occurrence are in doubt."""
-        return len(self._doubts.get(occurrence, ()))
-
-    def in_doubt(self, occurrence: ProgressKey) -> list[Record]:
-        return [self.table[key] for key in sorted(self._doubts.get(occurrence, ()))]
-
-    def open_path_holds(self, occurrence: ProgressKey) -> list[Record]:
-        holds = (self.table[key] for key in sorted(self._path_holds.get(occurrence, ())))
-        return [each for each in holds if each.state is RecordState.UNKNOWN]
-
-    def has_path(self, occurrence: ProgressKey) -> bool:
-        """Return whether an occurrence has a decorated effect."""
-        return occurrence in self._decorated
-
-    def require_path(self, effects: list[Record], *, after_loss: bool = False) -> None:
-        """Add effects to the recorded path, so that later attempts must reach them before they start a new effect.
-
-        ``after_loss`` states that the effects may depend on a step result that is gone.
-        """
-        for record in effects:
-            assert record.effect is not None
-            if record.holds_whole_path:
-                continue
-            placement = _as_required(record.effect.placement, after_loss=after_loss)
-            if record.state is RecordState.COMPLETED:
-                # An operator may have confirmed that this effect is the same work as an earlier one. That answer was
-                # based on the old step results, so the effect now stands for itself.
-                placement = replace(placement, stands_for="")
-            self._put(replace(record, effect=replace(record.effect, placement=placement)))
 
     def stood_for(self, record: Record) -> Record | None:
         """Return the earlier effect of the same occurrence that a held effect may repeat, or None."""
@@ -838,7 +632,7 @@ class Records(Part):
     def _with_outcome(self, record: Record, state: RecordState, *, result: bytes = b"", error: str = "") -> Record:
         """Return a copy of the record with its outcome. The retention starts now, unless the outcome is unknown."""
         now_ms = self._context.now_ms
-        record = _without_extension(record)
+        record = without_extension(record)
         if state is not RecordState.UNKNOWN and record.retention_ms < RETENTION_LONG_MS:
             record = self._old_retention.extend(record, self.table.get((record.tenant, record.key)))
         expires_ms = 0 if state is RecordState.UNKNOWN else now_ms + record.retention_ms
@@ -991,20 +785,6 @@ def _job_group(record: Record) -> JobGroup | None:
     return None if occurrence is None else (occurrence[0], occurrence[1], record.state in AWAITING_OUTCOME)
 
 
-def _inherit(effect: Effect, earlier: Effect) -> Effect:
-    """Return ``effect`` with the facts of ``earlier``, the record's previous link, that outlast an attempt."""
-    # ``cleared`` means that an operator has accepted a new path. A new hold of the effect needs a new acceptance.
-    is_held_again = bool(effect.placement.stands_for)
-    if earlier.cleared and not is_held_again:
-        effect = replace(effect, cleared=True)
-    # The effect may still depend on a lost step result, so later attempts must still reach it (steps.py).
-    if earlier.placement.after_loss:
-        effect = replace(effect, placement=_as_required(effect.placement, after_loss=True))
-    if earlier.past_doubts:
-        effect = replace(effect, past_doubts=earlier.past_doubts)
-    return effect
-
-
 def _is_new_path_accepted(record: Record, effect: Effect, command: ResolveRecord) -> bool:
     """Return whether the occurrence may leave its recorded path after an operator's decision about the record."""
     if record.holds_whole_path:
@@ -1022,15 +802,10 @@ def _takes_report(record: Record, command: CompleteRecord | FailRecord) -> bool:
     return record.state is RecordState.IN_PROGRESS or is_late_outcome
 
 
-def _without_extension(record: Record) -> Record:
+def without_extension(record: Record) -> Record:
     if not record.extended:
         return record
     return replace(record, retention_ms=RETENTION_DEFAULT_MS, extended=False, counted_until_ms=0)
-
-
-def _as_required(placement: Placement, *, after_loss: bool) -> Placement:
-    """Return the placement of an effect that later attempts must reach: decorated, and without a key definition."""
-    return replace(placement, decorated=True, key_definition="", after_loss=placement.after_loss or after_loss)
 
 
 def reject_other_payload() -> Rejected:

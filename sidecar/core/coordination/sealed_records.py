@@ -24,13 +24,12 @@ from sidecar.core.coordination.ledger import Ledger, Sizes, round_up
 from sidecar.core.coordination.record_rows import Record, RecordState, disk_size_of, size_of
 from sidecar.core.kernel.context import Context
 from sidecar.core.kernel.levels import omit_added_defaults
-from sidecar.core.kernel.sealed_view import Span
 from sidecar.sealed_rows import FOREVER_MS, Found, Moment, Query, Row, pack
 
 T = TypeVar("T")
 
-_FINAL = (RecordState.COMPLETED, RecordState.FAILED)
-_SEALED = (*_FINAL, RecordState.RETRYABLE)
+FINAL = (RecordState.COMPLETED, RecordState.FAILED)
+SEALED = (*FINAL, RecordState.RETRYABLE)
 # The starts of the keys of an occurrence and its effects, today and in release 0.1.0, of a trigger, and of a rejection.
 _OF_JOB = re.compile(
     r"[\w-]+-\d{12,}-[0-9a-f]{24}|job/.+/\d{12}|trigger/.+/[0-9a-f]{16}|rejection-[0-9a-f]{32}", re.ASCII
@@ -52,17 +51,8 @@ class Listing(NamedTuple):
 
 def can_seal(record: Record) -> bool:
     is_plain = record.effect is None and record.triggered is None and record.rejected_for is None
-    is_final = record.state in _FINAL and not record.extended
-    return is_plain and is_final and not _OF_JOB.match(record.key) and _is_composed(record.key)
-
-
-def can_seal_in_group(record: Record) -> bool:
-    return record.state in _SEALED and not record.extended and _is_composed(record.key)
-
-
-def can_seal_alone(record: Record, now_ms: int) -> bool:
-    """Return whether an effect with job scope is final, and within its retention."""
-    return record.state in _FINAL and can_seal_in_group(record) and now_ms < record.ended_ms + record.retention_ms
+    is_final = record.state in FINAL and not record.extended
+    return is_plain and is_final and not _OF_JOB.match(record.key) and is_composed(record.key)
 
 
 def is_of_same_occurrence(key: str, other: str) -> bool:
@@ -74,7 +64,7 @@ def end_of(record: Record) -> int:
     return FOREVER_MS if record.kept else round_up(record.expires_ms, record.retention_ms)
 
 
-def _is_composed(key: str) -> bool:
+def is_composed(key: str) -> bool:
     """Return whether a key is in NFC. Only the characters of Unicode 3.2 count, so that all Python versions agree."""
     if key.isascii():
         return True
@@ -87,8 +77,8 @@ def row_key(tenant: str, key: str) -> bytes | None:
     return None if key.startswith("rejection-") and _OF_JOB.match(key) else _encode(tenant, key)
 
 
-def record_span(tenant: str, prefix: str, after: str) -> Span:
-    return Span(max(_encode(tenant, prefix), _encode(tenant, after) + b"\0"), _encode(tenant, prefix) + b"\xff")
+def record_span(tenant: str, prefix: str, after: str) -> tuple[bytes, bytes]:
+    return max(_encode(tenant, prefix), _encode(tenant, after) + b"\0"), _encode(tenant, prefix) + b"\xff"
 
 
 def _encode(tenant: str, key: str) -> bytes:
@@ -150,9 +140,9 @@ class SealedRecords:
     ) -> Read[Listing]:
         """Return a read of the first ``limit`` records after ``after``. ``live`` has the first such live records."""
         now_ms = self._context.now_ms
-        if state not in (None, *_SEALED):
+        if state not in (None, *SEALED):
             return Read(None, lambda _: Listing(live, ""))
-        start, stop, _, _ = record_span(tenant, prefix, after)
+        start, stop = record_span(tenant, prefix, after)
         unwritten = {key: row for key, row in self._rows.latest.items() if start <= key < stop}
 
         def finish(found: Found) -> Listing:
@@ -169,5 +159,5 @@ class SealedRecords:
                 page.append(record)
             return Listing(page, scanned_to)
 
-        query = Query(Moment(self._rows.written, now_ms), (), start, stop, limit, state in _SEALED[1:])
+        query = Query(Moment(self._rows.written, now_ms), (), start, stop, limit, state in SEALED[1:])
         return Read(query if self._rows.written else None, finish)

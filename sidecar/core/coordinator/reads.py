@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Container, Iterable, Mapping
-from typing import Any, TypeVar
+from typing import TYPE_CHECKING, Any, TypeVar
 
 from sidecar.core.coordination.election_index import ElectionIndex
 from sidecar.core.coordination.elections import Election, Elections
@@ -26,7 +26,9 @@ from sidecar.core.kernel.events import Event
 from sidecar.core.kernel.levels import FeatureLevel
 from sidecar.core.kernel.ordering import SortedKeys
 from sidecar.core.kernel.results import Result
-from sidecar.core.kernel.sealed_view import View
+
+if TYPE_CHECKING:
+    from sidecar.core.kernel.sealed_view import View
 
 T = TypeVar("T")
 
@@ -195,11 +197,6 @@ class CoordinatorReads:
             return read()
         finally:
             self._ledger.view = None
-
-    @property
-    def read_bytes(self) -> int:
-        """The size of the sealed work that the running read has asked for."""
-        return self._ledger.get_view().used_bytes
 
     def want_rows(self, commands: Iterable[Any]) -> bool:
         """Request the sealed rows that these commands may read. Return True if they can be applied now."""

@@ -22,8 +22,8 @@ import msgspec
 from msgspec.structs import replace
 
 from sidecar.core.coordination.record_rows import RecordState
-from sidecar.core.coordination.records import Records
 from sidecar.core.jobs import sweeps
+from sidecar.core.jobs.job_records import JobRecords
 from sidecar.core.jobs.jobs import Jobs
 from sidecar.core.jobs.occurrence_rows import key_name, progress_key
 from sidecar.core.jobs.occurrences import Occurrences
@@ -58,7 +58,7 @@ SCAN = Value(22, Scan, Scan(), since=Feature.ERASED_KEYS)
 class Erasure(Part):
     def __init__(self, context: Context) -> None:
         super().__init__(context)
-        self._records = context.part(Records)
+        self._records = context.part(JobRecords)
         self._steps = context.part(Steps)
         self._occurrences = context.part(Occurrences)
         self._queue = context.part(Jobs).erasing

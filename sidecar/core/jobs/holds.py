@@ -21,11 +21,11 @@ from msgspec.structs import replace
 
 from sidecar.core.coordination.commands import Resolution, ResolveRecord, SwitchMode
 from sidecar.core.coordination.record_rows import ProgressKey
-from sidecar.core.coordination.records import Records
 from sidecar.core.coordination.switches import Switches
 from sidecar.core.jobs import reasons
 from sidecar.core.jobs.commands import OccurrenceResolution, ResolveOccurrence
 from sidecar.core.jobs.interfaces import JobListener
+from sidecar.core.jobs.job_records import JobRecords
 from sidecar.core.jobs.jobs import Jobs
 from sidecar.core.jobs.occurrence_rows import Occurrence, OccurrenceState, append_to_timeline, is_canary, progress_key
 from sidecar.core.jobs.occurrences import Occurrences
@@ -49,7 +49,7 @@ class Holds(Part):
         self._switches = context.part(Switches)
         self._occurrences = context.part(Occurrences)
         self._repeats = context.part(Repeats)
-        self._records = context.part(Records)
+        self._records = context.part(JobRecords)
 
     def handlers(self) -> Handlers:
         return {ResolveOccurrence: self.resolve}

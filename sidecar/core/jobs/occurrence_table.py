@@ -36,11 +36,11 @@ from msgspec.structs import replace
 
 from sidecar.core.coordination.ledger import Ledger
 from sidecar.core.coordination.record_rows import ProgressKey
-from sidecar.core.coordination.records import Records
 from sidecar.core.coordination.tenants import Tenants, Usage
 from sidecar.core.jobs import bundles, reasons
 from sidecar.core.jobs.bundles import Bundle, Kept, SealedHistory, Shelf
 from sidecar.core.jobs.history_order import HistoryOrder, Standing
+from sidecar.core.jobs.job_records import JobRecords
 from sidecar.core.jobs.jobs import Jobs
 from sidecar.core.jobs.long_histories import ORDINARY_ROWS, REMOVED_PER_REQUEST_MAX, REMOVED_PER_TICK_MAX, LongHistories
 from sidecar.core.jobs.occurrence_rows import (
@@ -70,6 +70,7 @@ from sidecar.core.kernel.levels import Feature
 from sidecar.core.kernel.ordering import Key, Sorted, SortedKeys, unindex
 from sidecar.core.kernel.part import Part
 from sidecar.core.kernel.results import Reason, Rejected
+from sidecar.core.kernel.sealed_view import View
 from sidecar.core.kernel.snapshot import Saved, Table, Value
 
 # The most history rows that are evicted to fit one new occurrence, without HISTORY_GIVES_WAY (legacy/).
@@ -137,7 +138,7 @@ class OccurrenceTable(Part, ABC):
     def __init__(self, context: Context) -> None:
         super().__init__(context)
         self._jobs = context.part(Jobs)
-        self._records = context.part(Records)
+        self._records = context.part(JobRecords)
         self._steps = context.part(Steps)
         self._ledger = context.part(Ledger)
         self._old_history = context.seam(OldHistory)
@@ -384,7 +385,7 @@ class OccurrenceTable(Part, ABC):
     def find_bundle(self, group: ProgressKey) -> Bundle | None:
         if group[:2] not in self.sealed or self.sharing_progress(group):
             return None
-        view = self._ledger.get_view()
+        view = self.get_view()
         chunks = bundles.find_chunks(group, view.get)
         if chunks and chunks[0].serial not in view.decoded:
             view.decoded[chunks[0].serial] = bundles.join(chunks)
@@ -402,6 +403,9 @@ class OccurrenceTable(Part, ABC):
     def find_steps(self, group: ProgressKey) -> dict[str, StoredStep]:
         bundle = self.find_bundle(group)
         return self._steps.of(group) if bundle is None else {s.key: s for s in bundle.rows(STEPS) if not s.page}
+
+    def get_view(self) -> View:
+        return self._ledger.view or View(self._ledger.rows, can_wait=False).start_run(self._context.now_ms)
 
     def count_sealed(self, key: Key, shelf: Shelf) -> int:
         return self.sealed[key].count(shelf) if key in self.sealed else 0

@@ -22,7 +22,7 @@ from itertools import pairwise
 
 from msgspec.structs import replace
 
-from sidecar.core.coordination.records import Records
+from sidecar.core.jobs.job_records import JobRecords
 from sidecar.core.jobs.jobs import Job, Jobs
 from sidecar.core.jobs.occurrence_rows import (
     UNFINISHED,
@@ -73,7 +73,7 @@ class Repeats(Part):
     def __init__(self, context: Context) -> None:
         super().__init__(context)
         self._jobs = context.part(Jobs)
-        self._records = context.part(Records)
+        self._records = context.part(JobRecords)
         self._forgotten = dict(context.stored.rows(FORGOTTEN))
 
     def collect_state(self) -> Saved:

@@ -21,13 +21,13 @@ from msgspec.structs import replace
 
 from sidecar.core.coordination.ledger import Ledger, history_sizes
 from sidecar.core.coordination.record_rows import ProgressKey, Record, size_of
-from sidecar.core.coordination.records import Records
-from sidecar.core.coordination.sealed_records import can_seal_alone, can_seal_in_group, end_of
+from sidecar.core.coordination.sealed_records import end_of
 from sidecar.core.coordination.tenants import Tenants
 from sidecar.core.jobs import bundles
 from sidecar.core.jobs.bundles import Brief, Bundle, SealedHistory
 from sidecar.core.jobs.history_order import Standing
 from sidecar.core.jobs.interfaces import JobListener, start_checks
+from sidecar.core.jobs.job_records import JobRecords, can_seal_alone, can_seal_in_group
 from sidecar.core.jobs.jobs import Jobs
 from sidecar.core.jobs.occurrence_rows import UNFINISHED, Occurrence, OccurrenceState, progress_key, row_key
 from sidecar.core.jobs.occurrence_table import OCCURRENCES, data_size_of
@@ -63,7 +63,7 @@ class Sealing(JobListener):
     def __init__(self, context: Context) -> None:
         super().__init__(context)
         self._ledger = context.part(Ledger)
-        self._records = context.part(Records)
+        self._records = context.part(JobRecords)
         self._steps = context.part(Steps)
         self._occurrences = context.part(Occurrences)
         self._calls = context.part(CallLog)

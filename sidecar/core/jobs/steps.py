@@ -24,8 +24,8 @@ import msgspec
 from msgspec.structs import replace
 
 from sidecar.core.coordination.record_rows import ProgressKey, Record
-from sidecar.core.coordination.records import Records
 from sidecar.core.jobs.bundles import Bundle
+from sidecar.core.jobs.job_records import JobRecords
 from sidecar.core.jobs.step_space import Need, StepSpace
 from sidecar.core.kernel.context import Context
 from sidecar.core.kernel.levels import Feature, Since
@@ -85,7 +85,7 @@ LOSSES = Table(37, list[Loss], since=Feature.STEP_EVICTION)
 class Steps(Part):
     def __init__(self, context: Context) -> None:
         super().__init__(context)
-        self._records = context.part(Records)
+        self._records = context.part(JobRecords)
         self._space = StepSpace(context)
         self.in_history = self._space.in_history
         self._table: dict[ProgressKey, dict[str, StoredStep]] = {}

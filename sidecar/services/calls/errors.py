@@ -238,7 +238,7 @@ def _explain_limit(message: str, facts: Mapping[str, str]) -> str:
         what, remedy = KEY_LIMITS[kind]
         return f"{KINDS[kind][2]}: {what} is full. {remedy.removesuffix('.')}"
     if name == "checkpoint_bytes_max":
-        return f"{message}. Store smaller ones, retire unused elections, or add memory if `tenure status` asks for it"
+        return f"{message}. It is fixed, or lower with little memory. Store smaller ones, or retire unused elections"
     if name in Limits.__struct_fields__:
         remedy = f"raise the setting limits_{name} on every node, or add memory if that setting is higher"
         return f"{message}. To allow more, {remedy}"

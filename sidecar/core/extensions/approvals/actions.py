@@ -24,13 +24,13 @@ from itertools import islice
 import msgspec
 from msgspec.structs import replace
 
-from sidecar.core.coordination.records import Records
 from sidecar.core.extensions.approvals.action_rows import Action
 from sidecar.core.extensions.approvals.claims import Claims
 from sidecar.core.extensions.approvals.policies import within_ms_of
 from sidecar.core.extensions.notifications.webhooks import Notifications
 from sidecar.core.jobs.bundles import Bundle
 from sidecar.core.jobs.interfaces import JobListener
+from sidecar.core.jobs.job_records import JobRecords
 from sidecar.core.jobs.jobs import Job, Jobs
 from sidecar.core.jobs.occurrence_rows import Occurrence, OccurrenceKey, OccurrenceState, progress_key, row_key
 from sidecar.core.jobs.occurrences import Occurrences
@@ -95,7 +95,7 @@ class Actions(JobListener):
         failed = [call for call in latest.values() if call.state is CallState.FAILED]
         if "" in rejected:  # A request of release 0.4.0 names no effect, but a rejected effect never gets a record.
             rejected = {call.key: True for call in failed if call.kind == _CALL_KIND_EFFECT}
-            rejected |= {each.key: False for each in self._context.part(Records).effects(progress_key(row))}
+            rejected |= {each.key: False for each in self._context.part(JobRecords).effects(progress_key(row))}
         rejected |= {each.effect: False for each in actions if each.approved}  # It was approved with other arguments.
         # A rejection also fails the calls that it passes through, with the same error.
         errors = {call.error: None for call in failed if rejected.get(call.key)}

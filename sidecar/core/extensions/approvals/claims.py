@@ -17,8 +17,8 @@ from __future__ import annotations
 from hashlib import blake2b
 
 from sidecar.core.coordination.record_rows import RecordState
-from sidecar.core.coordination.records import Records
 from sidecar.core.extensions.approvals.action_rows import Action
+from sidecar.core.jobs.job_records import JobRecords
 from sidecar.core.jobs.occurrence_rows import UNFINISHED, Occurrence, OccurrenceKey, progress_key, row_key
 from sidecar.core.jobs.occurrences import Occurrences
 from sidecar.core.jobs.runs.job_scope import reject_as_claimed
@@ -32,7 +32,7 @@ ActionKey = tuple[OccurrenceKey, str]
 
 class Claims:
     def __init__(self, context: Context) -> None:
-        self._records = context.part(Records)
+        self._records = context.part(JobRecords)
         self._occurrences = context.part(Occurrences)
         self._index = context.part(ScopeIndex)
         # Derived: the actions that name their effect and have not expired.

@@ -17,9 +17,9 @@ from itertools import takewhile
 import msgspec
 
 from sidecar.core.coordination.record_rows import TriggerEnd
-from sidecar.core.coordination.records import Records
 from sidecar.core.jobs.bundles import Bundle
 from sidecar.core.jobs.interfaces import JobListener
+from sidecar.core.jobs.job_records import JobRecords
 from sidecar.core.jobs.occurrence_rows import Occurrence, OccurrenceKey, OccurrenceState, row_key
 from sidecar.core.jobs.runs.commands import Call, CallState, Notice
 from sidecar.core.jobs.runs.rows import Run
@@ -64,7 +64,7 @@ SUCCESSES = Table(50, list[Successes], since=Feature.DOUBTFUL_SUCCESSES)
 class DoubtfulSuccesses(JobListener):
     def __init__(self, context: Context) -> None:
         super().__init__(context)
-        self._records = context.part(Records)
+        self._records = context.part(JobRecords)
         self._marks = dict(context.stored.rows(MARKS))
         self._by_tenant: dict[str, dict[str, Successes]] = {}  # The jobs are ordered by their newest row.
         for rows in context.stored.rows(SUCCESSES):

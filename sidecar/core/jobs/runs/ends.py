@@ -59,12 +59,12 @@ from typing import Any
 from msgspec.structs import replace
 
 from sidecar.core.coordination.record_rows import Record, RecordState
-from sidecar.core.coordination.records import Records
 from sidecar.core.coordination.sessions import Session, Sessions
 from sidecar.core.coordination.switches import Switch
 from sidecar.core.jobs import deferrals, reasons
 from sidecar.core.jobs.holds import Holds, occurrence_not_found
 from sidecar.core.jobs.interfaces import JobListener, start_checks
+from sidecar.core.jobs.job_records import JobRecords
 from sidecar.core.jobs.jobs import Job, Jobs
 from sidecar.core.jobs.limits.shared_limits import SharedLimits
 from sidecar.core.jobs.occurrence_rows import (
@@ -130,7 +130,7 @@ class RunEnds(JobListener):
     def __init__(self, context: Context) -> None:
         super().__init__(context)
         self._sessions = context.part(Sessions)
-        self._records = context.part(Records)
+        self._records = context.part(JobRecords)
         self._jobs = context.part(Jobs)
         self._occurrences = context.part(Occurrences)
         self._holds = context.part(Holds)

@@ -30,9 +30,10 @@ from msgspec.structs import asdict, replace
 
 from sidecar.core.coordination.commands import BeginRecord, OwnerLoss
 from sidecar.core.coordination.record_rows import ProgressKey, Record, RecordState
-from sidecar.core.coordination.records import Records, reject_other_payload
+from sidecar.core.coordination.records import reject_other_payload
 from sidecar.core.coordination.restored import Restoration
 from sidecar.core.jobs.interfaces import start_checks
+from sidecar.core.jobs.job_records import JobRecords
 from sidecar.core.jobs.occurrence_rows import progress_key
 from sidecar.core.jobs.runs.commands import ActionRequest
 from sidecar.core.jobs.runs.rows import Run
@@ -49,7 +50,7 @@ _PRECEDENCE = (RecordState.COMPLETED, RecordState.UNKNOWN, RecordState.IN_PROGRE
 class JobScope(Part):
     def __init__(self, context: Context) -> None:
         super().__init__(context)
-        self._records = context.part(Records)
+        self._records = context.part(JobRecords)
         self._index = context.part(ScopeIndex)
         self._runs = context.part(Runs)
         self._restoration = context.part(Restoration)

@@ -35,9 +35,9 @@ from msgspec.structs import replace
 
 from sidecar.core.coordination.commands import BeginRecord, OwnerLoss, Resolution, ResolveRecord
 from sidecar.core.coordination.record_rows import Effect, ProgressKey, Record, RecordState
-from sidecar.core.coordination.records import Records
 from sidecar.core.coordination.restored import Restoration
 from sidecar.core.jobs.holds import Holds
+from sidecar.core.jobs.job_records import JobRecords
 from sidecar.core.jobs.occurrence_rows import UNFINISHED, OccurrenceState, progress_key
 from sidecar.core.jobs.occurrences import Occurrences
 from sidecar.core.jobs.reasons import Store
@@ -80,7 +80,7 @@ def _name_answer(command: ResolveRecord, effect: Effect) -> str:
 class Progress(Part):
     def __init__(self, context: Context) -> None:
         super().__init__(context)
-        self._records = context.part(Records)
+        self._records = context.part(JobRecords)
         self._steps = context.part(Steps)
         self._holds = context.part(Holds)
         self._runs = context.part(Runs)

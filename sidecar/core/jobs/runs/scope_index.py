@@ -17,8 +17,8 @@ from __future__ import annotations
 from typing import NamedTuple
 
 from sidecar.core.coordination.record_rows import ProgressKey, Record, RecordKey, RecordState
-from sidecar.core.coordination.records import Records
 from sidecar.core.coordination.tenants import Tenants
+from sidecar.core.jobs.job_records import JobRecords
 from sidecar.core.jobs.occurrence_rows import Origin
 from sidecar.core.jobs.occurrences import Occurrences
 from sidecar.core.kernel.context import Context
@@ -46,7 +46,7 @@ class _Reference(NamedTuple):
 class ScopeIndex(Part):
     def __init__(self, context: Context) -> None:
         super().__init__(context)
-        self._records = context.part(Records)
+        self._records = context.part(JobRecords)
         self._occurrences = context.part(Occurrences)
         self._bytes = context.part(Tenants).usage["record_bytes"]
         self._loans: dict[ProgressKey, dict[str, None]] = {}

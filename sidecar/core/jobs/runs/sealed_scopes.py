@@ -15,9 +15,9 @@ from collections.abc import Iterator
 
 from sidecar.core.coordination.ledger import Ledger, history_sizes
 from sidecar.core.coordination.record_rows import ProgressKey, Record
-from sidecar.core.coordination.records import Records
-from sidecar.core.coordination.sealed_records import can_seal_alone, end_of, row_key
+from sidecar.core.coordination.sealed_records import end_of, row_key
 from sidecar.core.jobs.bundles import GetRow, scope_key
+from sidecar.core.jobs.job_records import JobRecords, can_seal_alone
 from sidecar.core.jobs.occurrence_rows import key_name
 from sidecar.core.jobs.runs.scope_index import ScopeIndex, ScopeKey
 from sidecar.core.kernel.context import Context
@@ -49,7 +49,7 @@ class SealedScopes(Part):
     def __init__(self, context: Context) -> None:
         super().__init__(context)
         self._ledger = context.part(Ledger)
-        self._records = context.part(Records)
+        self._records = context.part(JobRecords)
         self._index = context.part(ScopeIndex)
         self._first_row = context.stored.value(FIRST_ROW)
         self._by_name: dict[bytes, dict[str, str]] = {}  # the key and the tenant of each such record in memory

@@ -20,10 +20,10 @@ from typing import TypeVar
 from msgspec.structs import replace
 
 from sidecar.core.coordination.record_space import NEW_KEY_MAX
-from sidecar.core.coordination.records import Records
 from sidecar.core.coordination.tenants import OVERDRAFT_PART, Tenants
 from sidecar.core.jobs import deferrals, reasons
 from sidecar.core.jobs.interfaces import JobListener
+from sidecar.core.jobs.job_records import JobRecords
 from sidecar.core.jobs.occurrence_rows import Occurrence, OccurrenceState, progress_key, row_key
 from sidecar.core.jobs.occurrence_table import data_size_of
 from sidecar.core.jobs.occurrences import Occurrences
@@ -51,7 +51,7 @@ class SpaceWaits(JobListener):
     def __init__(self, context: Context) -> None:
         super().__init__(context)
         self._tenants = context.part(Tenants)
-        self._records = context.part(Records)
+        self._records = context.part(JobRecords)
         self._steps = context.part(Steps)
         self._occurrences = context.part(Occurrences)
         self._runs = context.part(Runs)

@@ -12,8 +12,8 @@ Rules
 from __future__ import annotations
 
 from sidecar.core.coordination.record_rows import ProgressKey, Record, RecordKey, RecordState
-from sidecar.core.coordination.records import Records
 from sidecar.core.jobs.interfaces import JobListener
+from sidecar.core.jobs.job_records import JobRecords
 from sidecar.core.jobs.occurrence_rows import OccurrenceKey
 from sidecar.core.jobs.occurrences import Occurrences
 from sidecar.core.kernel.context import Context
@@ -25,7 +25,7 @@ SHORTENED_PER_APPLY_MAX = 200
 class SpentEffects(JobListener):
     def __init__(self, context: Context) -> None:
         super().__init__(context)
-        self._records = context.part(Records)
+        self._records = context.part(JobRecords)
         self._occurrences = context.part(Occurrences)
         # Both are derived: the effects that a final success makes spent, and the occurrences that have had it.
         self._unspent: dict[ProgressKey, Sorted[RecordKey]] = {}

@@ -30,11 +30,11 @@ from msgspec.structs import replace
 
 from sidecar.core.coordination.leases import Leases
 from sidecar.core.coordination.record_rows import Record, RecordState
-from sidecar.core.coordination.records import Records
 from sidecar.core.coordination.sessions import Session, Sessions
 from sidecar.core.coordination.switches import WORDS, Switches
 from sidecar.core.coordination.tenants import Tenants
 from sidecar.core.jobs.interfaces import start_checks
+from sidecar.core.jobs.job_records import JobRecords
 from sidecar.core.jobs.jobs import Job, Jobs
 from sidecar.core.jobs.limits.shared_limits import SharedLimits
 from sidecar.core.jobs.limits.start_rate import StartRate
@@ -70,7 +70,7 @@ class RunStarts(Part):
         self._sessions = context.part(Sessions)
         self._switches = context.part(Switches)
         self._leases = context.part(Leases)
-        self._records = context.part(Records)
+        self._records = context.part(JobRecords)
         self._jobs = context.part(Jobs)
         self._occurrences = context.part(Occurrences)
         self._start_rate = context.part(StartRate)

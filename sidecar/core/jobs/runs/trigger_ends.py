@@ -8,8 +8,8 @@ Rules
 from __future__ import annotations
 
 from sidecar.core.coordination.record_rows import TriggerEnd
-from sidecar.core.coordination.records import Records
 from sidecar.core.jobs import reasons
+from sidecar.core.jobs.job_records import JobRecords
 from sidecar.core.jobs.occurrence_rows import Occurrence, OccurrenceState, row_key
 from sidecar.core.jobs.runs.call_log import CallLog
 from sidecar.core.jobs.runs.commands import Notice
@@ -20,7 +20,7 @@ from sidecar.core.kernel.levels import Feature
 
 def keep_end(context: Context, row: Occurrence) -> None:
     """Store the end of an occurrence that is leaving the table, if it has a key. Its calls must still be logged."""
-    records = context.part(Records)
+    records = context.part(JobRecords)
     record = records.trigger_key_of(row_key(row))
     if record is None or not context.has(Feature.TRIGGER_ENDS):
         return
