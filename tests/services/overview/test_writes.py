@@ -20,6 +20,7 @@ from tests.client.budget_helpers import set_budget
 from tests.services.api import DEADLINE_S
 from tests.services.overview.reading import overview
 from tests.services.work import apply, clear_switch, definition, set_switch, trigger
+from tests.support.waiting import eventually
 
 JOBS = 10_000
 STOPPED = [overview_pb2.JOB_CONDITION_STOPPED]
@@ -96,6 +97,8 @@ async def test_new_budget_blocks_its_jobs_at_once(cluster, assessed, covers):
     await set_budget(stubs, "lab", 1_000_000, "USD_MICROS")
     options = {"budget": "lab"} if covers == "by name" else {}
     await apply(stubs, definition("mail", estimated_cost_micros=6_000, schedule=YEARLY, **options), actor="ann")
+    machine = cluster.leader.runtime.proposer.machine
+    await eventually(lambda: machine.job("default", "mail").next_due_ms > 0, what="the scheduler has seen the job")
     assert (await overview(cluster)).jobs[0].cause == overview_pb2.JOB_CAUSE_NO_WORKER
     await set_budget(stubs, "lab", 1_000, "USD_MICROS", all_jobs=not options)
     assert (await overview(cluster)).jobs[0].cause == overview_pb2.JOB_CAUSE_BUDGET_EXHAUSTED
