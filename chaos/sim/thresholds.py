@@ -117,7 +117,6 @@ CONSTANTS = {
     "jobs.runs.spent_effects.SHORTENED_PER_APPLY_MAX": 2,
     "jobs.runs.replica_health.HANDLERS_MAX": 8,
     "jobs.sealing.GROUPS_PER_SLICE": 2,
-    "jobs.sealing.LARGE_BYTES": 3_000,
     "jobs.sealing.RECENT_MAX": 6,
     "jobs.steps.LOST_NAMES_MAX": 2,
     "jobs.sweeps.ROWS_PER_SLICE": 4,

@@ -150,7 +150,7 @@ class Metrics:
         self.counts["jobs"] = self._gauge("jobs", "jobs in the cluster")
         self.counts["runs"] = self._gauge("runs", "active runs")
         self.counts["workers"] = self._gauge("workers", "sessions that serve jobs")
-        self.counts["occurrences"] = self._gauge("occurrences", "occurrences in memory, also finished ones")
+        self.counts["occurrences"] = self._gauge("occurrences", "stored occurrences, including finished ones")
         self.counts["pending"] = self._gauge("occurrences_pending", "occurrences that have not started")
         self.counts["switches"] = self._gauge("switches_in_force", "active switches")
         self.kill_epoch = self._gauge("kill_epoch", "current kill epoch; each kill switch increments it")

@@ -69,7 +69,7 @@ async def test_history_survives_a_kill_and_leaves_every_database_when_erased(tmp
 
                 assert all(each.repeated for each in repeats)
                 assert len(mail.received) == 1 + 2 * ORDERS and set(Counter(mail.received).values()) == {1}
-                assert metric(home, "occurrences") == 0
+                assert metric(home, "occurrences") == ORDERS and metric(home, "sealed_rows") > 5 * ORDERS
                 assert b"o0-receipt" in (await client.get_occurrence(first[0])).result
                 for node in cluster.nodes:
                     story = await cli(node, "explain", "orders", "--key", "order/0")

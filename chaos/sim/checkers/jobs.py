@@ -912,8 +912,7 @@ class JobChecker:
                     if known is None or known.state != state:
                         was = "is not in the history" if known is None else f"was {known.state}"
                         self.violation("outcome-changed", host, f"{job} {row.due_ms} is {state}, and {was}")
-        sealed = sum(count for history in machine.sealed_histories.values() for _, count in history.counts)
-        kept = machine.counts()["occurrences"] + sealed
+        kept = machine.counts()["occurrences"]
         if rows != kept:
             self.violation("history", host, f"{rows} occurrences can be listed, {kept} are kept")
         for key, model in self.jobs.items():

@@ -39,6 +39,10 @@ def limit_for_keys(limit: int) -> int:
     return limit - limit // EFFECTS_PART
 
 
+def is_of_quota(refusal: Rejected) -> bool:
+    return dict(refusal.facts)["limit"].startswith("share of ")
+
+
 class RecordSpace:
     def __init__(self, context: Context) -> None:
         self._context = context
@@ -81,7 +85,7 @@ class RecordSpace:
     def check_new_work(self, tenant: str) -> Rejected | None:
         refusal = self.check_any(tenant, is_new_key=True) if self._context.has(Feature.SPACE_WAITS) else None
         # A quota keeps no eighth, and may be meant for a tenant whose jobs need no records.
-        return refusal if refusal and not dict(refusal.facts)["limit"].startswith("share of ") else None
+        return refusal if refusal and not is_of_quota(refusal) else None
 
     def can_ever_fit(self, tenant: str, effects: Sequence[Record]) -> bool:
         """Return whether one more record could begin if the store had only these."""

@@ -23,8 +23,8 @@ Rules
   * If the caller chose no retention, the record is kept for a month.
   * If the work was done but its result cannot be stored, the record is completed with an error that explains why. A
     later ``begin`` receives that error as a failure.
-  * Once an attempt has begun, there is always capacity for its error, or for a result of up to 4,096 bytes. An
-    effect's larger result may use an overdraft (tenants.py), because no replay can continue without it.
+  * Once an attempt has begun, there is always capacity for its error, or for a result of up to 4,096 bytes. A larger
+    one may use an overdraft (tenants.py). If it is sealed at once, it may also exceed any limit of the cluster.
   * An expired record is invisible to all requests and reads from the exact millisecond of its expiry. If many records
     expire together, their rows are removed gradually, so that no apply takes long.
   * While the fleet or the tenant is killed, no attempt can begin. Attempts can still fail, and unfenced attempts can
@@ -78,7 +78,7 @@ from sidecar.core.coordination.record_rows import (
     placement_size,
     size_of,
 )
-from sidecar.core.coordination.record_space import RecordSpace
+from sidecar.core.coordination.record_space import RecordSpace, is_of_quota
 from sidecar.core.coordination.sealed_records import Listing, Read, SealedRecords, can_seal
 from sidecar.core.coordination.sessions import Sessions
 from sidecar.core.coordination.switches import Switches
@@ -134,10 +134,15 @@ RECORDS = Table(3, list[Record])
 
 
 class RecordFollower(Protocol):
-    """A later part that derives an index from the effects, and can keep them past their retention."""
+    """A later part that derives an index from the effects."""
 
     def on_record_stored(self, record: Record) -> None: ...
     def on_record_removed(self, record: Record) -> None: ...
+
+
+class RecordKeeper(Protocol):
+    """A later part that can keep effects past their retention."""
+
     def on_retention_changed(self, occurrence: ProgressKey) -> None: ...  # it has entered or left ``retained``
     def needs(self, record: Record) -> bool: ...
 
@@ -216,6 +221,7 @@ class Records(Part):
         self.trigger_keys: dict[tuple[str, str], dict[ProgressKey, RecordKey]] = {}  # by tenant and job
         self._of_job: dict[JobGroup, SortedKeys] = {}
         self.followers: list[RecordFollower] = []
+        self.keepers: list[RecordKeeper] = []
         self._expiries: Deadlines[RecordKey] = Deadlines(self._expires_ms)
         self._unsealed: Deadlines[RecordKey] = Deadlines(self._expires_ms)  # the expiries of those that can be sealed
         self._slice_ms = 0
@@ -331,8 +337,10 @@ class Records(Part):
 
         ended = self._with_outcome(record, RecordState.COMPLETED, result=command.result)
         refusal = self._check_capacity(ended)
-        if refusal and record.effect is not None and self._context.has(Feature.SPACE_WAITS):
+        if refusal and self._context.has(Feature.SPACE_WAITS):
             refusal = self._context.part(Tenants).overdraw(RESERVE_PART, lambda: self._check_capacity(ended))
+            if refusal and can_seal(ended) and not is_of_quota(refusal):
+                refusal = None
         if refusal is not None:
             return refusal
         return RecordCompleted(already_completed=False, revision=self._store_report(ended, command))
@@ -568,7 +576,7 @@ class Records(Part):
             return self.occurrences.keeps_key(record.triggered, only_open=only_open)
         if record.effect.occurrence in self.retained:  # The occurrence may run again.
             return True
-        return any(follower.needs(record) for follower in self.followers)
+        return any(keeper.needs(record) for keeper in self.keepers)
 
     def effect_count(self, occurrence: ProgressKey) -> int:
         return len(self._effects.get(occurrence, ())) - len(self._path_holds.get(occurrence, ()))

@@ -156,11 +156,11 @@ class JobRecords(Records):
             self.retained[occurrence] = after
         retention_starts_or_ends = before == 0 or after == 0
         if retention_starts_or_ends:
-            for follower in self.followers:
-                follower.on_retention_changed(occurrence)
+            for keeper in self.keepers:
+                keeper.on_retention_changed(occurrence)
 
     def effects(self, occurrence: ProgressKey) -> list[Record]:
-        return [self.table[key] for key in self._effects.get(occurrence, ())]
+        return list(map(self.table.__getitem__, self._effects.get(occurrence, ())))
 
     def has_records(self, occurrence: ProgressKey) -> bool:
         """Return whether an occurrence has an effect or a hold of its whole path."""

@@ -147,6 +147,7 @@ class OccurrenceTable(Part, ABC):
         self._becomes_ready = context.agenda.kind(Rank.OCCURRENCE_READY, self._ready_due_ms, self._become_ready)
         self.table: dict[OccurrenceKey, Occurrence] = {}
         self.sealed: dict[Key, SealedHistory] = {}
+        self.sealed_total = 0
         self._records.occurrences = self
         self.trimmed = Trimmed()
         # The jobs that have sweeps, in round-robin order. Each list is shared with the job's ``backlog``.
@@ -428,6 +429,8 @@ class OccurrenceTable(Part, ABC):
         return key not in jobs and len(self.sealed) > len(jobs) + self._context.limits.jobs_max // part
 
     def put_sealed(self, key: Key, history: SealedHistory | None) -> None:
+        for each, sign in ((self.sealed.get(key), -1), (history, 1)):
+            self.sealed_total += sign * sum(count for _, count in (each.counts if each else ()))
         if history is None:
             self.sealed.pop(key, None)
             return

@@ -138,6 +138,10 @@ from sidecar.core.kernel.snapshot import Saved, Value
 
 # How long to keep an occurrence that ended after its job was deleted.
 ORPHAN_AGE_MS = 30 * 86_400_000
+_CLEARED_AT_END: dict[str, object] = {
+    "run": "", "parked": False, "stays": False, "shortage": None, "wait": None, "waited": False, "may_exceed": (),
+    "needs_plain_keys": False, "needs_paths": False,
+}  # fmt: skip
 # An occurrence that ends for one of these reasons does not make its job late. The reasons are: a switch stopped it, the
 # job is in shadow mode, or its idempotency record was already completed.
 NOT_EXPECTED = (*SWITCHED, Why.SHADOW, Why.RECORD_COMPLETED)
@@ -967,23 +971,15 @@ class Occurrences(OccurrenceTable):
             row,
             state=state,
             reason=str(reason),
-            run="",
             checkpoint=row.checkpoint if keeps_inputs else b"",
             payload=row.payload if keeps_inputs else None,
             resumable=resumable,
             succeeded_token=0 if all_done else row.succeeded_token,
             spared=unknown and context.has(Feature.SAFE_REPEATS),
-            parked=False,
-            stays=False,
-            shortage=None,
             ended_ms=stamp.cluster_ms,
             ended_wall_ms=stamp.wall_ms,
             expires_ms=stamp.cluster_ms + age_ms,
-            wait=None,
-            waited=False,
-            may_exceed=(),
-            needs_plain_keys=False,
-            needs_paths=False,
+            **_CLEARED_AT_END,
         )
 
     def retry(self, row: Occurrence, wait_ms: int, *, error: str = "", keep_place: bool = False) -> None:

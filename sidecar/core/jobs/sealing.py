@@ -3,8 +3,8 @@
 Rules
   * A group is wholly in memory, or wholly sealed. Only effects with job scope move by themselves, because other
     occurrences use them (runs/sealed_scopes.py).
-  * The history in memory has the ``RECENT_MAX`` occurrences that ended last. It has fewer while a limit on memory is
-    half used. A large group is sealed at once, and so are the records of an occurrence that has left the history.
+  * The history in memory has the ``RECENT_MAX`` occurrences that ended last. While a limit on memory is half used,
+    it shrinks, and a group is sealed as it ends. So are the records of an occurrence that has left the history.
   * A command first *recalls* each group that it may change (recalls.py). So no other rule needs to know of sealed work.
   * A group *stays* if a rule reads it although no command names it. It gives way if a limit on memory is exceeded.
   * A record that its occurrence keeps past its retention is sealed without an end, and gets one when that is removed.
@@ -15,12 +15,14 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterable, Sequence
+from itertools import repeat
+from operator import attrgetter, floordiv, gt
 from typing import Any
 
 from msgspec.structs import replace
 
 from sidecar.core.coordination.ledger import Ledger, history_sizes
-from sidecar.core.coordination.record_rows import ProgressKey, Record, size_of
+from sidecar.core.coordination.record_rows import ProgressKey, Record
 from sidecar.core.coordination.sealed_records import end_of
 from sidecar.core.coordination.tenants import Tenants
 from sidecar.core.jobs import bundles
@@ -30,7 +32,7 @@ from sidecar.core.jobs.interfaces import JobListener, start_checks
 from sidecar.core.jobs.job_records import JobRecords, can_seal_alone, can_seal_in_group
 from sidecar.core.jobs.jobs import Jobs
 from sidecar.core.jobs.occurrence_rows import UNFINISHED, Occurrence, OccurrenceState, progress_key, row_key
-from sidecar.core.jobs.occurrence_table import OCCURRENCES, data_size_of
+from sidecar.core.jobs.occurrence_table import OCCURRENCES
 from sidecar.core.jobs.occurrences import Occurrences
 from sidecar.core.jobs.runs.call_log import CallLog
 from sidecar.core.jobs.runs.scope_index import ScopeIndex
@@ -46,11 +48,12 @@ from sidecar.core.kernel.snapshot import Saved, Value
 from sidecar.sealed_rows import FOREVER_MS, pack
 
 RECENT_MAX = 2_000
-LARGE_BYTES = 32 << 10
 GROUPS_PER_SLICE = 5
 RECORDS_PER_SLICE = 25
-_RECORD_BYTES = 1_500  # in memory, beside ``size_of``
 _IN_MEMORY = ("occurrences", "job_bytes", "step_bytes", "live_records", "live_record_bytes")
+_LIMITS = attrgetter(*(f"{kind}_max" for kind in _IN_MEMORY))
+_TOTAL = attrgetter("total")
+_OVER_QUOTA = attrgetter("over_quota")
 _SEALABLE = (Standing.SURPLUS, Standing.ORDINARY, Standing.UNDONE)
 _FAILURES = (OccurrenceState.FAILED, OccurrenceState.MISSED, OccurrenceState.UNKNOWN)
 
@@ -71,10 +74,11 @@ class Sealing(JobListener):
         self._scopes = context.part(SealedScopes)
         self._erasing = context.part(Jobs).erasing
         self._usage = context.part(Tenants).usage
+        self._in_memory = [self._usage[kind] for kind in _IN_MEMORY]
         self._searched = context.stored.value(SEARCHED)
         self.last_bundle = context.stored.value(LAST_BUNDLE)
         self._slice = context.now_ms // SLICE_MS
-        self._changed: dict[ProgressKey, None] = {}  # in this apply
+        self._changed: dict[ProgressKey, bool] = {}  # in this apply, and whether each may have no occurrence
         self._key_ends = context.agenda.kind(Rank.SEALED_KEYS, self._keys_end_ms, self._end_keys)
         for job, history in self._occurrences.sealed.items():
             if not history.counts:
@@ -89,15 +93,15 @@ class Sealing(JobListener):
 
     # ---- following the occurrences and the records -----------------------------------------------------------------
 
-    def note_change(self, group: ProgressKey) -> None:
+    def note_change(self, group: ProgressKey, *, may_lack_rows: bool = True) -> None:
         if self._context.has(Feature.SEALED_ROWS):
-            self._changed[group] = None
+            self._changed[group] = may_lack_rows or self._changed.get(group, False)
 
     def on_occurrence_ended(self, row: Occurrence) -> None:
-        self.note_change(progress_key(row))
+        self.note_change(progress_key(row), may_lack_rows=False)
 
     def on_occurrence_resolved(self, row: Occurrence) -> None:
-        self.note_change(progress_key(row))
+        self.note_change(progress_key(row), may_lack_rows=False)
 
     def on_record_stored(self, record: Record) -> None:
         is_unsealed = not record.has_job_scope or (not record.bundled and can_seal_alone(record, self._context.now_ms))
@@ -106,11 +110,6 @@ class Sealing(JobListener):
 
     def on_record_removed(self, record: Record) -> None:
         self.on_record_stored(record)
-
-    def on_retention_changed(self, occurrence: ProgressKey) -> None: ...
-
-    def needs(self, record: Record) -> bool:
-        return False
 
     def is_in_memory(self, group: ProgressKey) -> bool:
         if group in self._changed or self._occurrences.sharing_progress(group):
@@ -132,20 +131,23 @@ class Sealing(JobListener):
         count = len(self._changed) + is_new_slice * GROUPS_PER_SLICE
         if is_new_slice and self._searched is not None:
             self._search_older_records(self._searched)
-        for _ in range(count):
-            if not self._has_excess() or not self._shorten_memory():
-                break
-        while self._changed:
-            group = next(iter(self._changed))
-            rows = self._occurrences.sharing_progress(group)
-            if (not rows or self._is_large(group, rows)) and not self._must_stay(group, rows):
-                self._seal(group, rows)
-            elif not rows:
-                self._ledger.rows.note_absent(bundles.bundle_key(group))
-            self._changed.pop(group, None)
+        is_short = self._is_memory_short()
+        while count and self._has_excess(is_short=is_short) and self._shorten_memory():
+            count -= 1
+        for group in [each for each, may_lack_rows in self._changed.items() if may_lack_rows or is_short]:
+            self._seal_changed(group, is_short=is_short)
+        self._changed.clear()
+
+    def _seal_changed(self, group: ProgressKey, *, is_short: bool) -> None:
+        rows = self._occurrences.sharing_progress(group)
+        is_due = not rows or (is_short and not self._spent.is_shortening(group))
+        if is_due and not self._must_stay(group, rows):
+            self._seal(group, rows)
+        elif not rows:
+            self._ledger.rows.note_absent(bundles.bundle_key(group))
 
     def next_deadline_ms(self) -> int | None:
-        has_work = self._searched is not None or self._has_excess()
+        has_work = self._searched is not None or self._has_excess(is_short=self._is_memory_short())
         return (self._context.now_ms // SLICE_MS + 1) * SLICE_MS if has_work else None
 
     def _search_older_records(self, after: Key) -> None:
@@ -154,14 +156,18 @@ class Sealing(JobListener):
         for record in records:
             self.on_record_stored(record)
 
-    def _has_excess(self) -> bool:
+    def _has_excess(self, *, is_short: bool) -> bool:
         if not self._occurrences.history_rows or not self._context.has(Feature.SEALED_ROWS):
             return False
         sealable = self._occurrences.history_order.sealable
-        if sealable > RECENT_MAX or self._find_crowded_tenant():
+        if sealable > (0 if is_short else RECENT_MAX):
             return True
-        halves = (2 * self._usage[kind].total > self._usage[kind].limit for kind in _IN_MEMORY)
-        return sealable > 0 and (self._calls.is_half_full() or any(halves))
+        return (is_short or any(map(_OVER_QUOTA, self._in_memory))) and bool(self._find_crowded_tenant())
+
+    def _is_memory_short(self) -> bool:
+        """Return whether a limit on memory is half used. Each end of a run asks, so this has no loop."""
+        halves = map(floordiv, _LIMITS(self._context.limits), repeat(2))
+        return any(map(gt, map(_TOTAL, self._in_memory), halves)) or self._calls.is_half_full()
 
     def _find_crowded_tenant(self) -> str:
         """Return the tenant whose history in memory must give way to a limit or a quota, or ""."""
@@ -189,13 +195,6 @@ class Sealing(JobListener):
         else:
             self._seal(group, rows)
         return True
-
-    def _is_large(self, group: ProgressKey, rows: Sequence[Occurrence]) -> bool:
-        if any(row.state in UNFINISHED for row in rows) or self._spent.is_shortening(group):
-            return False
-        size_bytes = sum(data_size_of(row) + self._calls.size_of(row_key(row)) for row in rows)
-        size_bytes += sum(_RECORD_BYTES + size_of(record) for record in self._records.of_group(group))
-        return size_bytes + self._steps.size_of(group) > LARGE_BYTES
 
     def _must_stay(self, group: ProgressKey, rows: Sequence[Occurrence]) -> bool:
         if group[:2] in self._erasing or any(map(_is_read_unnamed, rows)):
@@ -270,7 +269,7 @@ class Sealing(JobListener):
         indexed = (self._ledger.get(key) for row in rows for key in bundles.list_index_keys(row))
         for sealed in (*chunks, *filter(None, indexed)):
             self._ledger.remove(group[0], sealed, history_sizes(sealed.key, sealed.until_ms, sealed.body))
-        self._changed[group] = None
+        self._changed[group] = True
 
     # ---- what the state knows of each job's sealed work ------------------------------------------------------------
 

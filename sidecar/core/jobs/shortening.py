@@ -68,7 +68,8 @@ class Shortening(Part):
         return {EVICTED: self._slice}
 
     def after_request(self) -> None:
-        self._slice = self._old_eviction.evict(self._slice)
+        if not self._context.has(Feature.SEALED_ROWS):
+            self._slice = self._old_eviction.evict(self._slice)
 
     def handlers(self) -> Handlers:
         return {ShortenHistory: self.shorten}

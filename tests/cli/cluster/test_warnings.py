@@ -41,7 +41,7 @@ from tests.services.cluster import Sidecar, running_cluster
 from tests.services.overview.sickness import abandon, start_replica
 from tests.services.test_members import change, unused
 from tests.services.translate.webhook_server import SECRET, hooked
-from tests.services.work import apply, assigned, complete, definition, machine, trigger, worker
+from tests.services.work import apply, definition, machine, trigger
 from tests.support.waiting import eventually
 
 DAY_MS = 86_400_000
@@ -441,18 +441,6 @@ async def full_quota(site):
     await site.start(limits=Limits(sessions_per_tenant_max=1))
     async with agent(site.stubs.address):
         yield
-
-
-@case("history is shorter than a job asks for")
-async def evicted_history(site):
-    await site.start(limits=Limits(job_bytes_max=100_000))
-    await apply(site.stubs, definition("report"))
-    async with worker(site.stubs, ["report"]) as one:
-        for count in (1, 2, 3):
-            await trigger(site.stubs, "report")
-            await one.do(count + 1, **complete(await assigned(one, count), bytes(40_000)))
-    yield
-    await site.restart(limits_job_bytes_max=200_000)
 
 
 @case("the state nears the limits that fit")

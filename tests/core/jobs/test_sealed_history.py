@@ -229,7 +229,7 @@ def describe_occurrence(machine, row):
 @pytest.mark.parametrize("seed", [pytest.param(0, marks=pytest.mark.gate), *range(1, 4)])
 def test_place_of_finished_work_changes_no_answer(seed, database, monkeypatch):
     monkeypatch.setattr(sealing, "RECENT_MAX", seed % 2 * 3)
-    monkeypatch.setattr(sealing, "LARGE_BYTES", seed % 2 * 4_000)
+    monkeypatch.setattr(sealing.Sealing, "_is_memory_short", lambda self: self._context.revision % 7 == 0)
     monkeypatch.setattr(bundles, "CHUNK_BYTES", 700)
     monkeypatch.setattr(sealed, "FETCHED_MAX", 2)
     monkeypatch.setattr(Records, "_forget", Records._remove)  # Sealed records expire without an event.

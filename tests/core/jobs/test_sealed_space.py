@@ -91,7 +91,7 @@ def test_memory_has_only_the_latest_occurrences(database, monkeypatch):
 
 
 def test_large_occurrence_is_sealed_at_once_and_retried_whole(database):
-    store = Events(database)
+    store = Events(database, step_bytes_max=100_000)
     key = store.handle(text=bytes(range(256)) * 200, fails=True)
     assert not store.rows and not store.machine.usage["step_bytes"].total
     store.settle_down()
@@ -222,3 +222,21 @@ def test_file_stops_growing_once_the_store_has_turned_over(database, monkeypatch
     assert 22 <= failures <= 24
     assert sizes[-1][1:] == sizes[3][1:]
     assert sizes[-1][0] <= sizes[5][0] * 1.05
+
+
+@pytest.mark.gate
+@pytest.mark.parametrize("limit", ["record_disk_bytes_max", "record_bytes_max", "quota"])
+def test_begun_keys_keep_large_results_in_a_full_store(database, limit):
+    store = Events(database, **({} if limit == "quota" else {limit: 1_000_000}))
+    if limit == "quota":
+        store.do(c.SetQuotas(tenant="t", most=(("record_bytes", 1_000_000),), **WHO))
+    keys = [{"tenant": "t", "key": f"key-{number}", "session": store.session} for number in range(5)]
+    assert all(store.do(c.BeginRecord(**each)).outcome is BeginOutcome.NEW for each in keys)
+
+    ends = [store.do(c.CompleteRecord(**each, attempt=1, result=bytes(600_000))) for each in keys]
+
+    kept = 2 if limit == "quota" else 5
+    assert [isinstance(each, Rejected) for each in ends] == [False] * kept + [True] * (5 - kept)
+    store.settle_down()
+    assert all(store.do(c.BeginRecord(**each)).result == bytes(600_000) for each in keys[:kept])
+    assert isinstance(store.do(c.BeginRecord(**keys[0] | {"key": "new"})), Rejected)

@@ -60,6 +60,7 @@ class ScopeIndex(Part):
         for record in self._records.table.values():
             self.on_record_stored(record)
         self._records.followers.append(self)
+        self._records.keepers.append(self)
 
     def collect_state(self) -> Saved:
         return {LOANS: [(occurrence, key) for occurrence, keys in self._loans.items() for key in keys]}
@@ -138,6 +139,8 @@ class ScopeIndex(Part):
 
     def on_retention_changed(self, occurrence: ProgressKey) -> None:
         """Index an occurrence's effects again. If it can no longer continue, also end its loans."""
+        if not self._records.has_records(occurrence) and occurrence not in self._loans:
+            return
         for record in self._records.effects(occurrence):
             self.on_record_stored(record)
         if occurrence not in self._records.retained:

@@ -79,15 +79,12 @@ class SealedScopes(Part):
             unindex(self._by_name, name, record.key)
             self._changed[name] = None
 
-    def on_retention_changed(self, occurrence: ProgressKey) -> None: ...
-
-    def needs(self, record: Record) -> bool:
-        return False
-
     # ---- sealing and recalling -------------------------------------------------------------------------------------
 
     def seal_unused(self) -> None:
         """Seal the records that this apply has left without a reason to stay."""
+        if not (self._changed or self._index.released):
+            return
         for name in sorted({*self._changed, *map(_name_of, self._index.released)}):
             if len(keys := self._by_name.get(name, {})) == 1:
                 ((key, tenant),) = keys.items()

@@ -33,6 +33,7 @@ class SpentEffects(JobListener):
         for record in self._records.table.values():
             self.on_record_stored(record)
         self._records.followers.append(self)
+        self._records.keepers.append(self)
 
     def after_request(self) -> None:
         for _ in range(SHORTENED_PER_APPLY_MAX):
