@@ -36,7 +36,7 @@ def test_full_store_disables_and_deletes() -> None:
         client.edit_job("task-0", enabled=True)
 
 
-async def test_small_results_make_way_for_new_work() -> None:
+async def test_results_leave_memory_for_new_work() -> None:
     with sidecars.running_sync(limits_job_bytes_max=20_000) as sidecar:
         agent = tenure.Agent("reports", address=sidecar.address)
 
@@ -49,5 +49,5 @@ async def test_small_results_make_way_for_new_work() -> None:
             await agent.apply_job("report", **JOB)
             for day in range(20):
                 assert await agent.wait_for_result(await agent.trigger_job("report", key=f"day-{day}")) == "r" * 2_000
-            assert 4 < len(await agent.occurrences("report")) < 10
+            assert len(await agent.occurrences("report")) == 20
             assert (await agent.trigger_job("report", key="day-0")).repeated

@@ -31,19 +31,19 @@ def test_repeated_web_request_starts_one_occurrence(monkeypatch: pytest.MonkeyPa
     setup = 'import tenure\nfrom fastapi import FastAPI, Response\nagent = tenure.Agent("shop")\n'
     source = f"{setup}app = FastAPI(lifespan=agent.lifespan)\n{block('guide/python.md', 'key=order, payload')}"
     runs = []
-    with testing.sidecar(limits_occurrences_max=100) as sidecar:
+    with testing.sidecar() as sidecar:
         monkeypatch.setenv("TENURE_ADDRESS", sidecar.address)
         shop = load("shop", source, monkeypatch)
         shop.agent.job("invoice")(lambda run: runs.append(run.run_id) or run.json())
         with connect_sync() as client, TestClient(shop.app) as web:
             for owner in ("team-a", "team-b"):
-                client.apply_job("invoice", owner=owner, runbook_url="https://wiki.example")
+                client.apply_job("invoice", owner=owner, runbook_url="https://wiki.example", history_count=1)
                 assert web.post("/orders/7/invoice").json() == {"order": "7"}
             assert len(runs) == 1
-            # A full store evicts the order from the history. The sidecar then keeps its result for a minute.
-            assert {web.post(f"/orders/{order}/invoice").status_code for order in range(100, 220)} == {200}
+            # The next order removes this one from the history. The sidecar then keeps its result for a minute.
+            assert {web.post(f"/orders/{order}/invoice").status_code for order in (8, 9)} == {200}
             wait_until(lambda: web.post("/orders/7/invoice").status_code == 410, 180)
-    assert len(runs) == 121
+    assert len(runs) == 3
 
 
 def test_guide_commands_start_two_replicas(tmp_path: Path) -> None:

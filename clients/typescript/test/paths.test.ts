@@ -201,7 +201,7 @@ describe("changed code", { concurrency: 6 }, () => {
   });
 
   test("a retry names its evicted steps and repeats no effect", async (t) => {
-    const small = await startSidecar({ limits_step_bytes_max: 10_000 });
+    const small = await startSidecar({ limits_step_bytes_max: 10_000, feature_level_max: 10 });
     const { accepted, send } = await startMailServer(t);
     let drafts = 0;
     const draft = step("draft", () => "x".repeat(6_000 + ++drafts));

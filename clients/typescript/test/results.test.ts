@@ -165,7 +165,7 @@ test("a key and a wait survive a restart of the sidecar", async (t) => {
 });
 
 test("a key shows how its work ended after that has left the history", async (t) => {
-  const small = await startSidecar({ limits_occurrences_max: 1 });
+  const small = await startSidecar({ limits_occurrences_max: 1, feature_level_max: 10 });
   const web = new Agent("tests", { address: small.address, logger, ...PATIENT });
   t.after(() => web.close().then(() => small.stop()));
   let runs = 0;

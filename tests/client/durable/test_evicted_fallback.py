@@ -1,4 +1,4 @@
-"""A fallback stays final although a full store has evicted the journal that says why it happened."""
+"""A fallback stays final although a full store of level 10 has evicted the journal that says why it happened."""
 
 import pytest
 import tenure
@@ -36,7 +36,7 @@ async def test_first_choice_is_held_after_an_eviction(folder, mail, style):
     async def fill_store(run):
         await Async().step(lambda: "x" * 190_000, name="large")()
 
-    node = sidecars.one(folder, limits_step_bytes_max=200_000)
+    node = sidecars.one(folder, limits_step_bytes_max=200_000, feature_level_max=10)
     async with running(node) as address, triggered(address, style.handler(handler)) as job:
         assert (await job.doubt()).name == "pay"
         async with triggered(address, fill_store) as other:

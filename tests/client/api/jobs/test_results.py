@@ -112,7 +112,7 @@ async def test_evicted_failure_is_still_a_failure(folder: Path, repeats: int) ->
     def refuse(run: tenure.Run) -> None:
         raise tenure.Permanent("余额不足" * repeats + f"?api_key={'q' * 400} no such customer")
 
-    sidecar = sidecars.one(folder, limits_occurrences_max=1)
+    sidecar = sidecars.one(folder, limits_occurrences_max=1, feature_level_max=10)
     sidecar.start()
     async with AsyncExitStack() as stack:
         stack.callback(sidecar.kill)

@@ -1,4 +1,4 @@
-"""Retries of occurrences whose steps a full store has evicted. The steps then return other words."""
+"""Retries of occurrences whose steps a full store has evicted, as at level 10. The steps then return other words."""
 
 import asyncio
 import uuid
@@ -82,7 +82,8 @@ async def test_retry_after_eviction_repeats_no_effect(folder, mail):
     async def fill_store(run):
         await style.step(lambda: "x" * 190_000, name="large")()
 
-    async with running(sidecars.one(folder, limits_step_bytes_max=200_000)) as address, asyncio.TaskGroup() as tasks:
+    node = sidecars.one(folder, limits_step_bytes_max=200_000, feature_level_max=10)
+    async with running(node) as address, asyncio.TaskGroup() as tasks:
         for work in (*(retry(address, body) for body in bodies), fill(address)):
             tasks.create_task(work)
     assert sorted(each.partition("-")[0] for each in mail.received) == ["effect", "key", "loop", "same"]
@@ -99,7 +100,7 @@ async def test_backfill_names_lost_steps_and_repeats_no_effect(folder, mail):
         await style.step(lambda: "x" * 190_000, name="large")()
 
     backfill = ("job", "backfill", "yearly", "2020-01-01T00:00:00Z", "2021-01-01T00:00:00Z", "--reason", "an outage")
-    node = sidecars.one(folder, limits_step_bytes_max=200_000)
+    node = sidecars.one(folder, limits_step_bytes_max=200_000, feature_level_max=10)
     async with running(node) as address, serving(address, "yearly", handler) as job:
         await job.client.apply_job("yearly", schedule="0 9 1 6 *", **OPTIONS)
         await command(*backfill, address=address)
