@@ -47,6 +47,7 @@ async def simulate(days: int, scale: int, state_dir: Path) -> Subscribers:
             for day in range(1, days + 1):
                 for number in range((day - 1) * ROUNDS_PER_DAY, day * ROUNDS_PER_DAY):
                     await customers.live(number)
+                    await node.shorten_history()
                     node.write_rows()
                     customers.check_keys()
                 customers.check_runs(day)

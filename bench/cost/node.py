@@ -11,7 +11,7 @@ from collections.abc import AsyncIterator, Callable, Iterator, Sequence
 from contextlib import AbstractContextManager
 from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import Any, TypeVar
 from unittest.mock import patch
 
 from google.protobuf.message_factory import GetMessageClass
@@ -26,7 +26,9 @@ from sidecar.core.jobs.sweeps import SLICE_MS
 from sidecar.core.kernel.identity import Author
 from sidecar.core.kernel.levels import LEVEL, RELEASES
 from sidecar.core.kernel.results import Rejected
+from sidecar.core.kernel.sealed_view import View
 from sidecar.dev.ports import free_ports
+from sidecar.duties.history import VISITS_PER_POLL, HistoryDuty
 from sidecar.duties.notifier import Notifier
 from sidecar.duties.scheduler import Scheduler
 from sidecar.duties.webhook_responses import Attempt
@@ -46,6 +48,7 @@ COMMAND_MS = 5
 # Enough iterations of the event loop for a background task's proposal to be applied and answered.
 SETTLING_ITERATIONS = 5
 
+T = TypeVar("T")
 # Measures the code in its ``with`` block, under the given name.
 Meter = Callable[[str], AbstractContextManager[object]]
 
@@ -85,6 +88,7 @@ class Node:
         self._metrics = runtime.metrics
         self.sampler = Sampler(runtime, assembly.store, assembly.transport.counters, partial(disk_space, folder))
         self.scheduler = Scheduler(self._proposer, self, clock)
+        self._history = HistoryDuty(self._proposer, clock, self.is_leader, lambda read, done: done(self.read(read)))
         # Every notification counts as delivered, and none is sent.
         self.notifier = Notifier(self._proposer, self, clock, lambda message, done: done(Attempt()))
         self.apply(c.SetLevel(level=level, release=RELEASES[level], actor="bench"))
@@ -130,6 +134,16 @@ class Node:
             for _ in range(SETTLING_ITERATIONS):
                 await asyncio.sleep(0)
 
+    async def shorten_history(self) -> None:
+        """Poll the leader's task until it has visited all jobs without a proposal."""
+        idle = 0
+        while idle <= 1 + len(self.machine.sealed_histories) // VISITS_PER_POLL:
+            index = self._index
+            self._history.poll()
+            for _ in range(SETTLING_ITERATIONS):
+                await asyncio.sleep(0)
+            idle = idle + 1 if self._index == index else 0
+
     def sample_metrics(self) -> None:
         list(self._metrics.refresh())
 
@@ -165,6 +179,16 @@ class Node:
 
     def select(self, query: Query, timeout_s: float, done: Callable[[Found | None], None]) -> None:
         done(self.database.select(query))
+
+    def read(self, read: Callable[[], T]) -> T:
+        """Run a read that may need sealed work."""
+        view = View(self.machine.sealed)
+        while True:
+            result = self.machine.read_with(view, read)
+            if not view.misses:
+                return result
+            for query, span in view.list_queries():
+                view.supply(query, span, self.database.select(query))
 
     def look_up(self, tenant: str, key: str) -> Record | None:
         read = self.machine.plan_lookup(tenant, key)

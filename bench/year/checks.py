@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter, defaultdict
+from functools import partial
 from typing import Any, get_args
 
 import msgspec
@@ -30,9 +31,7 @@ class Checker:
         self.keys_checked = 0
         self.table_bytes: dict[str, list[int]] = defaultdict(list)  # for each day, without the rows of holds
         self.held_bytes = 0
-        self.first_loss_day = 0
-        self.kept_days: dict[str, float] = {}  # for each class of results, the shortest time that the store has covered
-        self._last_loss_ms = -MONTH_MS
+        self.results_checked = 0
 
     async def check_keys(self, *, everything: bool = False) -> None:
         """Check the keys whose month ends before the next check."""
@@ -50,37 +49,30 @@ class Checker:
         if self.keys_checked % KEYS_PER_SEARCH == 0:
             found = (await self._customer.call("ListOccurrences", job="ticket", trigger_key=key.ticket)).remembered
         else:
-            record = machine.record(TENANT, key.record)
-            found = [] if record is None else [describe_key(machine, record)]
+            record = self._node.look_up(TENANT, key.record)
+            found = [] if record is None else [self._node.read(partial(describe_key, machine, record))]
         if [(each.state, each.ended_wall_ms) for each in found] != [self._customer.ends.pop(key.ticket)]:
             self.faults["the end of a ticket is unknown or wrong"] += 1
 
-    async def check_status(self, day: int, *, with_overview: bool) -> None:
+    async def check_status(self, *, with_overview: bool) -> None:
         if with_overview:
             overview = await self._customer.call("GetOverview")
             self._check_problems(overview)
             warnings = overview.verdict.warnings
         else:
             warnings = (await self._node.call("GetStatus")).warnings
-        about_history = [each for each in warnings if each.startswith("history is shorter")]
         # Any rejection ends the benchmark, and no customer has another cause for a warning.
-        self.faults.update(f"false warning: {each}" for each in warnings if each not in about_history)
-        self._check_results(day, is_warned=bool(about_history))
+        self.faults.update(f"false warning: {each}" for each in warnings)
+        self._check_results()
 
-    def _check_results(self, day: int, *, is_warned: bool) -> None:
-        """Find the results that were lost before their month had ended, and compare that with the status."""
-        now_ms = self._node.clock.now_ms
-        for size, results in self._customer.results.items():
-            while results and not ((row := self._node.machine.occurrence(*results[0].occurrence)) and row.result):
-                age_ms = now_ms - results.popleft().ended_ms
-                if age_ms < MONTH_MS:
-                    self._last_loss_ms = now_ms
-                    self.first_loss_day = self.first_loss_day or day
-                    self.kept_days[size] = min(self.kept_days.get(size, age_ms), age_ms / DAY_MS)
-        if self._last_loss_ms == now_ms and not is_warned:
-            self.faults["the status does not warn of lost results"] += 1
-        elif is_warned and now_ms - self._last_loss_ms > 2 * DAY_MS:
-            self.faults["the status warns of lost results, but none was lost"] += 1
+    def _check_results(self) -> None:
+        """Check the results whose month ends within a day."""
+        results = self._customer.results
+        while results and results[0].ended_ms + MONTH_MS < self._node.clock.now_ms + DAY_MS:
+            row = self._node.read(partial(self._node.machine.occurrence, *results.popleft().occurrence))
+            self.results_checked += 1
+            if row is None or not row.result:
+                self.faults["a result was lost early"] += 1
 
     def _check_problems(self, overview: overview_pb2.GetOverviewResponse) -> None:
         customer = self._customer
@@ -109,6 +101,7 @@ class Checker:
             self.held_bytes += held_bytes
             name = f"{table.place} ({get_args(table.rows)[0].__name__})"
             self.table_bytes[name].append(len(msgspec.msgpack.encode(list(content))) - held_bytes)
+        self.table_bytes["of the database"].append(self._node.database.path.stat().st_size)
         self.table_bytes["of single values"].append(len(msgspec.msgpack.encode(values)))
 
     def _measure_turns(self, budget: object, starts: tuple[Starts, ...]) -> int:

@@ -1,7 +1,7 @@
 """Drive ordinary customers through one node's real core for months of virtual time.
 
-The exit status is 1 after any rejection, if a table keeps growing apart from unsettled holds, if a key is forgotten
-early or lacks the end of its work, or if a warning is false or missing. Limits have their defaults, except that "tasks"
+The exit status is 1 after any rejection, if a table or the database keeps growing apart from unsettled holds, if a
+key or a result is lost early, or after a warning. Limits have their defaults, except that "tasks"
 has the settings that its guide names.
 """
 
@@ -24,7 +24,7 @@ from bench.year.driver import ROUND_MS, ROUNDS_PER_DAY
 from sidecar.core import commands as c
 from sidecar.core.extensions.access import audit
 from sidecar.core.extensions.budgets import run_costs
-from sidecar.core.jobs import repeats
+from sidecar.core.jobs import repeats, sealing
 from sidecar.core.kernel.commands import LIVE_RECORD_BYTES_MAX, LIVE_RECORDS_MAX
 from sidecar.core.kernel.defaults import latest_defaults
 from sidecar.server.process import GARBAGE_AFTER
@@ -35,6 +35,7 @@ SCALED_CONSTANTS = (
     (audit, "DEFINITIONS_PARTITION_MAX"),
     (run_costs, "RETIRED_MAX"),
     (repeats, "BUCKETS"),
+    (sealing, "RECENT_MAX"),
 )
 ROUNDS_PER_STATUS = 12
 
@@ -60,11 +61,12 @@ async def simulate(name: str, days: int = 0, scale: int = 1) -> tuple[int, Check
             for day in range(days or customer.DAYS):
                 for number in range(day * ROUNDS_PER_DAY, (day + 1) * ROUNDS_PER_DAY):
                     await customer.live(number)
+                    await node.shorten_history()
                     node.write_rows()
                     await checker.check_keys()
                     if (number + 1) % ROUNDS_PER_STATUS == 0:
                         node.clock.now_ms += ROUND_MS // 2  # Nothing starts or expires between two rounds.
-                        await checker.check_status(day + 1, with_overview=(number + 1) % ROUNDS_PER_DAY == 0)
+                        await checker.check_status(with_overview=(number + 1) % ROUNDS_PER_DAY == 0)
                 checker.measure_tables()
             await checker.finish()
     return customer.runs, checker
@@ -73,11 +75,9 @@ async def simulate(name: str, days: int = 0, scale: int = 1) -> tuple[int, Check
 def report(name: str, runs: int, checker: Checker) -> None:
     totals_mb = [sum(sizes) / 1e6 for sizes in zip(*checker.table_bytes.values(), strict=True)]
     print(f"{name}: {len(totals_mb)} days, {runs:,} runs")
-    print(f"  state: {totals_mb[SETTLED_DAY - 1]:.2f} MB on day {SETTLED_DAY}, {totals_mb[-1]:.2f} MB at the end")
+    print(f"  stored: {totals_mb[SETTLED_DAY - 1]:.2f} MB on day {SETTLED_DAY}, {totals_mb[-1]:.2f} MB at the end")
     print(f"  unsettled holds: another {checker.held_bytes / 1e6:.2f} MB")
-    for size, days in checker.kept_days.items():
-        print(f"  {size} results: kept for at least {days:.1f} days; evictions begin on day {checker.first_loss_day}")
-    print(f"  keys checked: {checker.keys_checked:,}", flush=True)
+    print(f"  checked: {checker.keys_checked:,} keys and {checker.results_checked:,} results", flush=True)
     for fault, times in checker.faults.items():
         print(f"  FAILED ({times:,} times): {fault}", flush=True)
 

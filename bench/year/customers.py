@@ -204,8 +204,7 @@ class Tasks(Customer):
         row = node.machine.occurrence(*row_key(run))
         assert row is not None and len(row.result) == size, f"the result of {run.job} was rejected"
         if run.job.endswith(":daily"):  # A reminder's result is erased with it.
-            results = self.results.setdefault("small" if size < 4_096 else "large", deque())
-            results.append(Result(node.clock.now_ms, row_key(run)))
+            self.results.append(Result(node.clock.now_ms, row_key(run)))
 
 
 def _draw(occurrence: tuple[str, str, int, int]) -> tuple[int, bool]:

@@ -63,7 +63,7 @@ class Customer(ABC):
         self.ends: dict[str, tuple[int, int]] = {}  # each ticket's state and wall time
         self.held: set[tuple[str, str, int, int]] = set()
         self.last_failed_ms = -MONTH_MS
-        self.results: dict[str, deque[Result]] = {}  # for each class of sizes, oldest first
+        self.results: deque[Result] = deque()  # oldest first
 
     @abstractmethod
     async def submit(self, number: int) -> None:

@@ -2,8 +2,10 @@
 
 import pytest
 
+from bench.year import checks
 from bench.year.command import simulate
 from bench.year.customers import Support, Tasks
+from sidecar.consensus.sealed.database import SqliteDatabase
 from sidecar.core.jobs.steps import Steps
 from sidecar.core.jobs.turns import Starts, Turns
 from sidecar.core.kernel.context import Context
@@ -47,10 +49,10 @@ async def test_digests_level_off_without_warnings():
     assert not checker.faults
 
 
-async def test_tasks_see_no_rejection_and_are_warned_of_short_history():
+async def test_tasks_see_no_rejection_and_keep_every_result():
     runs, checker = await simulate("tasks", scale=SCALE)
     assert runs > 2 * 90 * 54 and not checker.faults
-    assert min(checker.kept_days.values()) >= 1 and checker.first_loss_day < 14
+    assert checker.results_checked > 50 * 50
 
 
 async def test_checks_find_turns_that_are_never_merged(monkeypatch):
@@ -75,10 +77,16 @@ async def test_tasks_are_rejected_without_the_advice_of_their_guide(monkeypatch,
         await simulate("tasks", scale=SCALE)
 
 
-async def test_checks_find_a_missing_warning_of_short_history(monkeypatch):
-    monkeypatch.setattr(cluster, "warn_of_shortened_history", lambda *_: [])
+async def test_checks_find_lost_results(monkeypatch):
+    monkeypatch.setattr(checks, "MONTH_MS", checks.MONTH_MS + 3 * checks.DAY_MS)
     _, checker = await simulate("tasks", days=45, scale=SCALE)
-    assert "the status does not warn of lost results" in checker.faults
+    assert "a result was lost early" in checker.faults
+
+
+async def test_checks_find_a_database_that_keeps_growing(monkeypatch):
+    monkeypatch.setattr(SqliteDatabase, "purge", lambda *_: False)
+    _, checker = await simulate("support", scale=SCALE)
+    assert any("of the database grows" in each for each in checker.faults)
 
 
 @pytest.mark.usefixtures("rules_of_level_6")
