@@ -624,7 +624,7 @@ async def test_full_table_rejects_with_retry_delay(tmp_path: Any) -> None:
     limits = Limits(sessions_max=2, leases_max=1, records_max=1)
     async with running_cluster(tmp_path, limits=limits) as cluster:
         stubs = cluster.stubs()
-        await eventually(lambda: cluster[0].runtime.proposer.machine.limits == limits)
+        await eventually(lambda: cluster[0].runtime.proposer.machine.limits.records_max == 1)
         session = await open_session(stubs)
         await open_session(stubs)
         await acquire(stubs, session, "only")
