@@ -6,7 +6,7 @@ Rules
   * The history in memory has the ``RECENT_MAX`` occurrences that ended last. While a limit on memory is half used,
     it shrinks, and a group is sealed as it ends. So are the records of an occurrence that has left the history.
   * A command first *recalls* each group that it may change (recalls.py). So no other rule needs to know of sealed work.
-  * A group *stays* if a rule reads it although no command names it. It gives way if a limit on memory is exceeded.
+  * A group *stays* if a rule reads it although no command names it. It gives way to a limit on memory, steps first.
   * A record that its occurrence keeps past its retention is sealed without an end, and gets one when that is removed.
   * An apply seals no more groups than it has changed, and a few more in each slice of time.
 """
@@ -162,7 +162,8 @@ class Sealing(JobListener):
         sealable = self._occurrences.history_order.sealable
         if sealable > (0 if is_short else RECENT_MAX):
             return True
-        return (is_short or any(map(_OVER_QUOTA, self._in_memory))) and bool(self._find_crowded_tenant())
+        may_be_crowded = is_short or any(map(_OVER_QUOTA, self._in_memory))
+        return may_be_crowded and bool(self._find_crowded_tenant() or self._find_crowded_steps())
 
     def _is_memory_short(self) -> bool:
         """Return whether a limit on memory is half used. Each end of a run asks, so this has no loop."""
@@ -171,15 +172,21 @@ class Sealing(JobListener):
 
     def _find_crowded_tenant(self) -> str:
         """Return the tenant whose history in memory must give way to a limit or a quota, or ""."""
+        return self._usage["occurrences"].tenant_to_shorten() or self._usage["job_bytes"].tenant_to_shorten()
+
+    def _find_crowded_steps(self) -> str:
+        """Return the same for the steps of that history."""
         steps = self._usage["step_bytes"]
         with_steps = (each for each in self._steps.in_history if steps.tenant_to_evict(each, 0))
-        tenant = self._usage["occurrences"].tenant_to_shorten() or self._usage["job_bytes"].tenant_to_shorten()
-        return tenant or max(with_steps, key=lambda each: (steps.used[each], each), default="")
+        return max(with_steps, key=lambda each: (steps.used[each], each), default="")
 
     def _shorten_memory(self) -> bool:
-        """Seal the oldest group, or note that it stays. If all stay, remove one. Return False if that must wait."""
+        """Seal the oldest group, or note that it stays. If all stay, one gives way. Return False to wait."""
         occurrences = self._occurrences
         key = occurrences.history_order.oldest_of_all(_SEALABLE)
+        if key is None and (tenant := self._find_crowded_steps()):
+            self._steps.shorten_history(tenant)
+            return True
         if key is None:
             row = occurrences.first_ended(self._find_crowded_tenant(), (Standing.STAYING,))
             assert row is not None, "a tenant is crowded by history that it does not have"

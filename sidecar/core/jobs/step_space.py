@@ -138,9 +138,13 @@ class StepSpace:
             has_evictable_steps = owner in self._by_size
             if not has_evictable_steps or used[owner] < used.get(tenant, 0):
                 continue
-            # The owner's first cohort has the lowest need, and among those the largest size.
-            need, _, job = next(iter(self._by_size[owner]))
+            need, oldest = self.first_to_evict(owner)
             if need is Need.NONE or may_evict_needed_steps:
-                _, oldest = next(iter(self._by_age[owner, need, job]))
                 return oldest
         return None
+
+    def first_to_evict(self, tenant: str) -> tuple[Need, ProgressKey]:
+        # The first cohort has the lowest need, and among those the largest size.
+        need, _, job = next(iter(self._by_size[tenant]))
+        _, oldest = next(iter(self._by_age[tenant, need, job]))
+        return need, oldest

@@ -236,6 +236,11 @@ class Steps(Part):
     def _rows_of(self, occurrence: ProgressKey) -> list[StoredStep]:
         return [*self.of(occurrence).values(), *self.journal_of(occurrence).values()]
 
+    def shorten_history(self, tenant: str) -> None:
+        """Evict the steps of one ended occurrence that stays in memory. The tenant must be in ``in_history``."""
+        _, occurrence = self._space.first_to_evict(tenant)
+        self._evict(occurrence)
+
     def _evict(self, occurrence: ProgressKey) -> None:
         """Remove an occurrence's steps. If it may run again, note the loss and protect its effects from repeats."""
         may_run_again = occurrence in self._records.retained

@@ -92,6 +92,23 @@ def test_more_effects_than_fit_in_memory(database):
     assert all(isinstance(each, RecordShared | Rejected) for each in answers) and 20 < store.in_memory <= 50
 
 
+def test_failure_that_stays_in_memory_loses_only_its_steps_to_a_full_step_store(database):
+    store = Welcomes(database, step_bytes_max=10_000)
+    store.start(payload=b"order")
+    store.send("ann")
+    store.step("draft", bytes(5_000))
+    store.fail(retryable=False)
+    failed = store.created
+    store.start()
+    store.step("draft", bytes(6_000))
+    store.catch_up()
+    store.do(c.Tick(), after_ms=1_000)
+
+    store.created = failed
+    assert store.row.payload == b"order" and not store.machine.steps_of(store.row)
+    assert not isinstance(store.retry(), Rejected)
+
+
 def test_erasure_removes_sealed_effects(database):
     store = Welcomes(database)
     store.define("brief", history_count=1)
