@@ -71,10 +71,10 @@ class View:
         """Yield the rows of a span. ``step`` is the number that the reader will probably take."""
         fetched, rest = self._scans.get(span, ([], span))
         is_whole = rest.start >= rest.stop or not self.rows.written
-        start, stop = span.start, span.stop
+        known = span
         if not is_whole:
-            start, stop = (rest.stop, stop) if span.is_descending else (start, rest.start)
-        changed = (_cut(keys, start, stop, span) for keys in (self.rows.latest_keys, self._written_keys))
+            known = span._replace(start=rest.stop) if span.is_descending else span._replace(stop=rest.start)
+        changed = (_cut(keys, known) for keys in (self.rows.latest_keys, self._written_keys))
         for key, _ in groupby(heapq.merge(fetched, *changed, reverse=span.is_descending)):
             if (row := self.get(key)) and (row.is_flagged or not span.only_flagged):
                 yield row
@@ -110,6 +110,6 @@ class View:
         self._scans[span] = (fetched + keys, rest)
 
 
-def _cut(keys: list[bytes], start: bytes, stop: bytes, span: Span) -> Iterator[bytes]:
-    positions = range(bisect_left(keys, start), bisect_left(keys, stop))
+def _cut(keys: list[bytes], span: Span) -> Iterator[bytes]:
+    positions = range(bisect_left(keys, span.start), bisect_left(keys, span.stop))
     return map(keys.__getitem__, reversed(positions) if span.is_descending else positions)
