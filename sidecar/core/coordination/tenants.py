@@ -4,7 +4,7 @@ Rules
   * The values in ``Limits`` apply to the whole cluster. A tenant may have a quota (``Quotas``) for each kind of
     resource. A tenant without a quota may use whatever the other tenants leave, unless the kind has a built-in quota.
   * Only an *overdraft* exceeds a quota, by a fixed part of it, and it may exceed the cluster's limit likewise. Due
-    times and one waiting run at a time get an eighth (jobs/runs/space_waits.py). The results of effects get a quarter.
+    times and one waiting run at a time get an eighth (jobs/runs/space_waits.py). The results of records get a quarter.
   * Each limit has an extra reserve of 25% for small tenants. When the limit is reached, a tenant may still grow while
     it uses less than a quarter of the remaining reserve. One tenant that fills a limit therefore does not block the
     others, and many small tenants fit into the reserve.

@@ -81,7 +81,7 @@ SHARED_FIELDS = Brief.__struct_fields__[: Brief.__struct_fields__.index("is_reje
 
 
 class SealedHistory(msgspec.Struct, frozen=True, array_like=True):
-    """What the state knows of a job's sealed occurrences. The positions stay when their occurrences leave."""
+    """The summary of a job's sealed occurrences. Its positions stay when their occurrences leave."""
 
     tenant: str
     job: str

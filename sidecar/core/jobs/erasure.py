@@ -65,7 +65,7 @@ class Erasure(Part):
         self._scan = context.stored.value(SCAN)
         self._slice_ms: int | None = None
         self._next_slice = context.agenda.kind(Rank.ERASURE, lambda _: self._slice_ms, self._erase_slice)
-        # The erasures that may have sealed rows left. The number tells one from a later one of the same name.
+        # The erasures that may have sealed rows left. The number distinguishes two of the same name.
         self.on_disk = dict(context.stored.rows(ON_DISK))
         self._queue.update(dict.fromkeys(context.stored.rows(ERASURES)))
         self._schedule()

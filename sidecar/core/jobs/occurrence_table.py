@@ -9,7 +9,7 @@ Rules
   * Occurrences that are held for review are never removed.
   * ``history_count`` does not apply to unsuccessful occurrences with their own payload, so all of them can be retried.
   * The table has only the recent history, and the rest is sealed (sealing.py). If unfinished and held work fills
-    it, scheduled occurrences are recorded as missed, and triggers and backfills are rejected.
+    it, triggers and backfills are rejected. Due times may exceed the limit (occurrences.py).
   * The outcome of a run can always be stored.
   * The steps and effects of an occurrence are kept until it has left the history, or has succeeded and cannot be
     retried.

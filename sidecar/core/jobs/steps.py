@@ -5,10 +5,10 @@ Rules
   * Results are kept while the occurrence can continue. After that, only names and durations remain, until the
     occurrence leaves the history.
   * Steps have their own size limit, so they never take space from records. It applies to unfinished and held
-    occurrences (step_space.py), and new results are rejected at it. Before SEALED_ROWS, other steps were evicted.
+    occurrences (step_space.py), and new results are rejected at it.
   * A step that runs again may return something else, so the same work may become another effect. After an eviction or a
     drop, a later attempt must therefore reach the earlier effects before it starts a new one
-    (``Records.require_path``). Those that may depend on the lost result are marked ``after_loss``, so their arguments
+    (job_records.py). Those that may depend on the lost result are marked ``after_loss``, so their arguments
     count too. A keyed effect that finished before the step, outside all other calls, is spared.
   * The *journal* of an occurrence is a list of pages that only clients read. Pages share the space of steps and are
     evicted with them, which counts as the loss of a step from the time of the first page. A drop keeps them.

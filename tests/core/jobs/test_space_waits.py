@@ -13,7 +13,7 @@ from tests.core.job_world import EPOCH_MS, WHO, World
 
 ONE_ATTEMPT = Retry(attempts_max=1)
 TOGETHER = {"overlap": Overlap.ALLOW, "concurrent_max": 8}
-REJECTION = "LimitReached: no room for a record"
+REJECTION = "LimitReached: the records are full"
 SIZE = 50_000
 
 
