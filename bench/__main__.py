@@ -40,6 +40,7 @@ from bench.cost import timing as cost
 from bench.durable import soak
 from bench.elections import command as elections
 from bench.etcd_cluster import CLUSTERS
+from bench.events import command as events
 from bench.figures import HOW_TO_READ, Results, format_plain, table
 from bench.fleet import command as fleet_command
 from bench.keys import command as keys
@@ -57,6 +58,7 @@ STANDALONE = {
     "cost": cost.main,
     "disk": disk_writes.main,
     "elections": elections.main,
+    "events": events.main,
     "fleet": fleet_command.main,
     "jobs": jobs.main,
     "history": history.main,
@@ -81,6 +83,7 @@ neighbours   the effect of a noisy tenant on another tenant
 fleet        the largest fleet that survives a restart of the Raft leader, beside etcd
 elections    a leader for each of 10,000 customers: cold start, failover, rolling deploy and rest, beside etcd
 keys         millions of stored keys in 512 MB: memory, pauses, restart, backup and speed, beside Redis and Postgres
+events       30 events a second in 512 MB, beside ten million keys and a million finished events, with a killed voter
 snapshot     how long a large snapshot blocks the event loop of each node
 commits      a lock, a step, an effect and a job in syncs and round trips, and what an idle voter writes
 disk         the bytes that a node writes for each byte of step results

@@ -11,7 +11,7 @@ import signal
 import subprocess
 import time
 from abc import ABC, abstractmethod
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator, Iterable, Sequence
 from pathlib import Path
 
 import grpc.aio
@@ -21,13 +21,14 @@ from tenure.v1 import dedup_pb2, dedup_pb2_grpc, session_pb2, session_pb2_grpc
 from bench.clients import CHANNEL_OPTIONS, RETENTION_MS, TENANT, TIMEOUT_S, connect_to_postgres
 from bench.clusters import NO_DASHBOARD, POLL_S, Cluster, Redis, Tenure, find_redis
 from bench.keys import memory
-from bench.keys.loader import load_voters
+from bench.keys.loader import Templates, load_voters
 from bench.keys.population import draw_sample, list_blocks, result_of
 from bench.peer_jobs import AS_POSTGRES, NotInstalled, find_postgres
 from bench.schedulers import NotMeasured
 from sidecar.dev.processes import Process
 from sidecar.dev.sidecars import SERVE, Sidecar
 from sidecar.dev.state_dir import StateDir
+from sidecar.sealed_rows import Row
 
 READY_WITHIN_S = 3_600.0
 
@@ -133,7 +134,12 @@ class TenureStore(Store):
         return cluster
 
     async def fill(self) -> None:
-        await load_voters(self.folder, tuple(f"n{number + 1}" for number in range(self.voters)), self.count)
+        voters = tuple(f"n{number + 1}" for number in range(self.voters))
+        await load_voters(self.folder, voters, self.count, self.copy_more)
+
+    def copy_more(self, templates: Templates) -> Iterable[list[Row]]:
+        """Return the blocks of rows to load after the keys."""
+        return ()
 
     async def until_ready(self, node: str) -> None:
         async with asyncio.timeout(READY_WITHIN_S):

@@ -34,5 +34,6 @@ class Machine(Coordinator, Reads):
             return None
 
         for command in commands:
-            recalls.read_groups(self._context, command, get)
+            if type(command) in recalls.READING:
+                recalls.read_groups(self._context, command, get)
         return super().want_rows(commands) & self.sealed.want(missing, self._context.now_ms)

@@ -25,6 +25,7 @@ _OF_RECORD = (c.BeginRecord, c.CompleteRecord, c.FailRecord, c.ResolveRecord)
 _OF_OCCURRENCE = (c.RetryOccurrence, c.ResolveOccurrence, c.CancelOccurrence)
 # ``ShortenHistory`` recalls its groups itself, one at a time.
 RECALLING = frozenset((*_OF_RECORD, *_OF_OCCURRENCE, c.SettleDue, c.BackfillJob, c.SettleRun, c.FailRun))
+READING = RECALLING | {c.ShortenHistory}
 
 
 def list_groups(context: Context, command: c.Command, get: GetRow) -> Iterable[ProgressKey]:
@@ -48,8 +49,8 @@ def list_groups(context: Context, command: c.Command, get: GetRow) -> Iterable[P
     return []
 
 
-def list_scopes(command: c.Command) -> Iterable[tuple[str, bytes]]:
-    if isinstance(command, c.BeginRecord | c.FailRun):
+def list_scopes(context: Context, command: c.Command) -> Iterable[tuple[str, bytes]]:
+    if isinstance(command, c.BeginRecord | c.FailRun) and context.part(SealedScopes).first_row:
         keys = [command.key] if isinstance(command, c.BeginRecord) else [each.effect for each in command.actions]
         yield from ((command.tenant, name) for key in keys for name in list_names(command.tenant, key))
 
@@ -57,7 +58,7 @@ def list_scopes(command: c.Command) -> Iterable[tuple[str, bytes]]:
 def recall(context: Context, command: c.Command) -> None:
     for group in list_groups(context, command, context.part(Ledger).get):
         context.part(Sealing).recall(group)
-    for tenant, name in list_scopes(command):
+    for tenant, name in list_scopes(context, command):
         context.part(SealedScopes).recall(tenant, name)
 
 
@@ -65,7 +66,7 @@ def read_groups(context: Context, command: c.Command, get: GetRow) -> None:
     """Call ``get`` for each row that a recall for the command reads, as far as the rows at hand name them."""
     sealing = context.part(Sealing)
     scopes = context.part(SealedScopes)
-    for tenant, name in list_scopes(command):
+    for tenant, name in list_scopes(context, command):
         scopes.read(tenant, name, get)
     for group in list_groups(context, command, get):
         if not sealing.is_in_memory(group) and (chunks := bundles.find_chunks(group, get)):

@@ -33,16 +33,18 @@ ROW_BYTES = {
     "sessions": 1_200,
     "requests": 700,
 }
+# The same for the tables that have no share of the memory. Their limits are constants, or follow that of jobs.
+OTHER_ROW_BYTES = {"audit_rows": 700, "budgets": 2_000, "notifications": 2_000, "sealed_histories": 700}
 EFFECT_BYTES = 1_100  # for a record's link to its occurrence
 EVENT_BYTES = 900  # for a recent event and an older one
 # The proportions in which the stores share the memory. These are about their limits on three voters with 512 MB.
 WEIGHTS = {
-    "jobs": 13_000,
+    "jobs": 12_500,
     "job_bytes": 13 * MB,
     "occurrences": 12_000,
     "step_bytes": 10 * MB,
-    "live_records": 4_000,
-    "live_record_bytes": 5 * MB,
+    "live_records": 10_000,
+    "live_record_bytes": 8 * MB,
     "leases": 2_000,
     "waiters": 3_000,
     "elections": 1_300,
@@ -63,7 +65,7 @@ class Footprint:
         unwritten = UNWRITTEN_BYTES_MAX // (UNWRITTEN_SHED_PART if has_peers else 1)
         self.fixed = EMPTY_BYTES + FETCHED_BYTES_MAX + trimmed.BYTES_MAX + unwritten + states * events_max * EVENT_BYTES
         self._costs = dict.fromkeys(WEIGHTS, float(MEMORY_FACTOR))
-        self._costs |= {kind: states * size for kind, size in ROW_BYTES.items()}
+        self._costs |= {kind: states * size for kind, size in (ROW_BYTES | OTHER_ROW_BYTES).items()}
         self._costs["live_records"] += states * effects_part * EFFECT_BYTES
         self._costs["step_bytes"] += MEMORY_FACTOR / STEP_BYTES_PART  # for the call log
 

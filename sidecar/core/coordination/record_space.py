@@ -6,6 +6,8 @@ Rules
   * No key is forgotten early, and no result is dropped. New keys are rejected instead. They leave an eighth of each
     limit to effects and to outcomes, so accepted work can finish. While they are rejected at a limit of the cluster, so
     are triggers and backfills, whose effects would use up that eighth.
+  * Nobody knows the size of a result when its attempt begins. So results may exceed every limit of the cluster. Those
+    that stay in memory may take a further eighth of the smallest voter's, because more could kill all voters at once.
 """
 
 from __future__ import annotations
@@ -22,6 +24,7 @@ from sidecar.core.kernel.levels import Feature
 from sidecar.core.kernel.results import Rejected
 
 EFFECTS_PART = 8
+RESULTS_PART = 8  # of the memory
 _NEW_KEY_BYTES_MAX = OUTCOME_RESERVE_BYTES + 2 * KEY_BYTES_MAX
 # For each kind of limit on records, the most that a new key takes of it.
 NEW_KEY_MAX = {
@@ -86,6 +89,11 @@ class RecordSpace:
         refusal = self.check_any(tenant, is_new_key=True) if self._context.has(Feature.SPACE_WAITS) else None
         # A quota keeps no eighth, and may be meant for a tenant whose jobs need no records.
         return refusal if refusal and not is_of_quota(refusal) else None
+
+    def can_hold(self, result: bytes) -> bool:
+        """Return whether the memory can take a result that exceeds a limit."""
+        live = self._usage["live_record_bytes"]
+        return live.total + len(result) <= live.limit + self._context.limits.memory_bytes_max // RESULTS_PART
 
     def can_ever_fit(self, tenant: str, effects: Sequence[Record]) -> bool:
         """Return whether one more record could begin if the store had only these."""

@@ -24,7 +24,7 @@ Rules
   * If the work was done but its result cannot be stored, the record is completed with an error that explains why. A
     later ``begin`` receives that error as a failure.
   * Once an attempt has begun, there is always capacity for its error, or for a result of up to 4,096 bytes. A larger
-    one may use an overdraft (tenants.py). If it is sealed at once, it may also exceed any limit of the cluster.
+    one may use an overdraft of its quota (tenants.py), and exceed any limit of the cluster (record_space.py).
   * An expired record is invisible to all requests and reads from the exact millisecond of its expiry. If many records
     expire together, their rows are removed gradually, so that no apply takes long.
   * While the fleet or the tenant is killed, no attempt can begin. Attempts can still fail, and unfenced attempts can
@@ -339,7 +339,7 @@ class Records(Part):
         refusal = self._check_capacity(ended)
         if refusal and self._context.has(Feature.SPACE_WAITS):
             refusal = self._context.part(Tenants).overdraw(RESERVE_PART, lambda: self._check_capacity(ended))
-            if refusal and can_seal(ended) and not is_of_quota(refusal):
+            if refusal and not is_of_quota(refusal) and (can_seal(ended) or self.space.can_hold(command.result)):
                 refusal = None
         if refusal is not None:
             return refusal

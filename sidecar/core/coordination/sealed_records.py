@@ -90,7 +90,7 @@ def decode_record(row: Row) -> Record:
     return replace(_unpack(row.body), tenant=tenant, key=key)
 
 
-def _sizes(record: Record) -> Sizes:
+def record_sizes(record: Record) -> Sizes:
     size_bytes = size_of(record)
     return 1, size_bytes, disk_size_of(len(record.key.encode()), size_bytes), 0
 
@@ -105,7 +105,7 @@ class SealedRecords:
         body = pack(omit_added_defaults(replace(record, tenant="", key="")))
         is_rare = record.state is not RecordState.COMPLETED
         key = _encode(record.tenant, record.key)
-        self._ledger.seal(record.tenant, key, end_of(record), body, _sizes(record), is_flagged=is_rare)
+        self._ledger.seal(record.tenant, key, end_of(record), body, record_sizes(record), is_flagged=is_rare)
 
     def get(self, tenant: str, key: str) -> Record | None:
         """Return a sealed record, even if it has just expired. Raise NotFetched if only the database can tell."""
@@ -114,7 +114,7 @@ class SealedRecords:
 
     def discard(self, tenant: str, key: str) -> None:
         if row := self._find_row(tenant, key):
-            self._ledger.remove(tenant, row, _sizes(decode_record(row)))
+            self._ledger.remove(tenant, row, record_sizes(decode_record(row)))
 
     def note_absent(self, tenant: str, key: str) -> None:
         if encoded := row_key(tenant, key):

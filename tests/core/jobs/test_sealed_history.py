@@ -238,5 +238,5 @@ def test_place_of_finished_work_changes_no_answer(seed, database, monkeypatch):
     machines.walk(steps=250)
 
     assert machines.node.selects > 100 and machines.removals > 0
-    assert machines.node.machine._wiring._sealing._scopes._first_row or seed == 3  # That one seals no job scope.
+    assert machines.node.machine._wiring._sealing._scopes.first_row or seed == 3  # That one seals no job scope.
     assert not machines.machine.sealed_histories

@@ -51,7 +51,7 @@ class SealedScopes(Part):
         self._ledger = context.part(Ledger)
         self._records = context.part(JobRecords)
         self._index = context.part(ScopeIndex)
-        self._first_row = context.stored.value(FIRST_ROW)
+        self.first_row = context.stored.value(FIRST_ROW)
         self._by_name: dict[bytes, dict[str, str]] = {}  # the key and the tenant of each such record in memory
         self._changed: dict[bytes, None] = {}  # in this apply
         for record in self._records.table.values():
@@ -60,7 +60,7 @@ class SealedScopes(Part):
         self._records.followers.append(self)
 
     def collect_state(self) -> Saved:
-        return {FIRST_ROW: self._first_row}
+        return {FIRST_ROW: self.first_row}
 
     def name_of(self, group: ProgressKey, key: str) -> bytes:
         return _name_of(self._index.scope_of(group, key))
@@ -98,12 +98,12 @@ class SealedScopes(Part):
         self._records.seal(record)
         until_ms, body = end_of(record), record.key.encode()
         self._ledger.seal(record.tenant, name, until_ms, body, history_sizes(name, until_ms, body), is_flagged=False)
-        self._first_row = self._first_row or self._ledger.rows.serial
+        self.first_row = self.first_row or self._ledger.rows.serial
 
     def read(self, tenant: str, name: bytes, get: GetRow) -> Row | None:
         """Return the row of a name, and call ``get`` for its record's row too."""
         rows = self._ledger.rows
-        row = get(name) if 0 < self._first_row <= rows.written or name in rows.latest else None
+        row = get(name) if 0 < self.first_row <= rows.written or name in rows.latest else None
         if row is not None and (key := row_key(tenant, row.body.decode())):
             get(key)
         return row

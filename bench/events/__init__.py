@@ -1,0 +1,1 @@
+"""A million events a day on three small voters."""
