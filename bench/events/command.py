@@ -3,7 +3,7 @@
 An event is a keyed trigger whose handler waits 5 s, and then has three effects, which an HTTP server counts. Each voter
 has an agent, and runs in a cgroup that also limits its page cache. The phases are:
 
-  reads    a page of history and 'explain', at a follower of this cluster and of one with 1,000 events, in turns
+  reads    a page of history, a search and 'explain', in this cluster and in one with 1,000 events, in turns
   traffic  events arrive at a fixed rate. Halfway, the leader is killed, and stays down for a thirtieth of the time
 
 The exit status is 1 if an event is rejected, an effect or a key is lost or repeated, a process exits, or the largest
@@ -44,22 +44,23 @@ T = TypeVar("T")
 class Reader:
     """Times the reads of one cluster. Each round has another old event, so no cache has its rows."""
 
-    def __init__(self, store: EventStore, jobs: job_pb2_grpc.JobServiceAsyncStub) -> None:
+    def __init__(self, store: EventStore, channels: Sequence[grpc.aio.Channel]) -> None:
+        """Give each kind of read its own voter, because a listing makes the next one wait."""
         self._store = store
-        self._jobs = jobs
+        self._paging, self._searching, self._explaining = map(job_pb2_grpc.JobServiceStub, channels)
         self.times_s: dict[str, list[float]] = defaultdict(list)
         self._token = ""
 
     async def read_once(self) -> None:
         listing = job_pb2.ListOccurrencesRequest(tenant=TENANT, job=JOB, page_token=self._token)
-        page = await self._time("the next page of 100", self._jobs.ListOccurrences(listing, timeout=TIMEOUT_S))
+        page = await self._time("the next page of 100", self._paging.ListOccurrences(listing, timeout=TIMEOUT_S))
         self._token = page.next_page_token
         key = key_of_event(random.randrange(self._store.events // 2, self._store.events))
         search = job_pb2.ListOccurrencesRequest(tenant=TENANT, job=JOB, trigger_key=key)
-        found = await self._time("a search by key", self._jobs.ListOccurrences(search, timeout=TIMEOUT_S))
+        found = await self._time("a search by key", self._searching.ListOccurrences(search, timeout=TIMEOUT_S))
         (remembered,) = found.remembered
         request = job_pb2.ExplainOccurrenceRequest(tenant=TENANT, job=JOB, due_wall_ms=remembered.due_wall_ms)
-        explained = await self._time("explain", self._jobs.ExplainOccurrence(request, timeout=TIMEOUT_S))
+        explained = await self._time("explain", self._explaining.ExplainOccurrence(request, timeout=TIMEOUT_S))
         if [each.state for each in explained.occurrences] != [job_pb2.OCCURRENCE_STATE_SUCCEEDED]:
             raise NotMeasured(f"the history has lost {key}: {explained.explanation}")
 
@@ -75,9 +76,9 @@ async def compare_reads(stores: Sequence[EventStore]) -> None:
         readers = []
         for store in stores:
             leader = await store.cluster.wait_until_healthy()
-            address = next(address for node, address in store.cluster.addresses.items() if node != leader)
-            channel = await cleanup.enter_async_context(grpc.aio.insecure_channel(address, CHANNEL_OPTIONS))
-            readers.append(Reader(store, job_pb2_grpc.JobServiceStub(channel)))
+            addresses = (store.cluster.addresses[node] for node in sorted(store.cluster.names, key=leader.__ne__))
+            channels = (grpc.aio.insecure_channel(address, CHANNEL_OPTIONS) for address in addresses)
+            readers.append(Reader(store, [await cleanup.enter_async_context(each) for each in channels]))
         for _ in range(READ_ROUNDS):
             for reader in readers:
                 await reader.read_once()

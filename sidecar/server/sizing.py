@@ -39,18 +39,18 @@ EFFECT_BYTES = 1_100  # for a record's link to its occurrence
 EVENT_BYTES = 900  # for a recent event and an older one
 # The proportions in which the stores share the memory. These are about their limits on three voters with 512 MB.
 WEIGHTS = {
-    "jobs": 12_500,
-    "job_bytes": 13 * MB,
-    "occurrences": 12_000,
-    "step_bytes": 10 * MB,
-    "live_records": 10_000,
-    "live_record_bytes": 8 * MB,
+    "jobs": 13_000,
+    "job_bytes": 12_500_000,
+    "occurrences": 10_500,
+    "step_bytes": 9 * MB,
+    "live_records": 8_000,
+    "live_record_bytes": 6 * MB,
     "leases": 2_000,
     "waiters": 3_000,
     "elections": 1_300,
     "checkpoint_bytes": 1_500_000,
     "sessions": 2_000,
-    "requests": 15_000,
+    "requests": 10_000,
 }
 # The log and the snapshots get a third of a disk, up to what they need with full default limits.
 LOG_AND_SNAPSHOTS_BYTES_MAX = 5_200 * MB

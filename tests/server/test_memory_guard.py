@@ -10,9 +10,10 @@ from sidecar.core.coordination.record_space import limit_for_keys
 from sidecar.core.fullness import Fullness
 from sidecar.core.kernel.defaults import as_of_level
 from sidecar.core.kernel.levels import LEVEL, required_level
+from sidecar.core.machine import Machine
 from sidecar.duties.vitals import PeerReport, Vitals
 from sidecar.server.memory_guard import MemoryGuard
-from sidecar.server.sizing import MB, WEIGHTS, Footprint, list_limits
+from sidecar.server.sizing import MB, OTHER_ROW_BYTES, WEIGHTS, Footprint, list_limits
 from sidecar.text.warnings import NEARLY_FULL
 
 DEFAULTS = Settings().limits
@@ -102,6 +103,15 @@ def test_512_mb_hold_ten_thousand_jobs_that_are_due_together():
     # Thirty events a second, whose runs take ten seconds, each with a key, three effects and their results.
     assert cluster.most("live_records") > 30 * 10 * 4 and cluster.most("live_record_bytes") > 30 * 10 * 8_000
     assert limits["requests"] > 30 * DEFAULTS.request_retention_ms / 1_000
+
+
+@pytest.mark.parametrize("kind", OTHER_ROW_BYTES)
+def test_tables_without_a_share_count_in_the_warning_and_the_need(kind):
+    assert kind in Machine().count_in_memory()
+    empty = Cluster(512 * MB)
+    grown = Cluster(512 * MB, **{kind: 200_000})
+    assert grown.settle() == empty.settle()
+    assert grown.guard.warnings() and grown.guard.track_need() > 512 * MB > empty.guard.track_need()
 
 
 def test_large_machine_keeps_its_settings():

@@ -276,14 +276,29 @@ def test_paused_job_does_not_keep_the_overdraft():
     assert (row.state, row.attempt) == (State.RUNNING, 2)
 
 
-@pytest.mark.parametrize(("level", "size", "fits"), [(11, 20_000, True), (11, 60_000, False), (10, 20_000, False)])
-def test_large_result_of_effect_uses_the_overdraft(level, size, fits):
-    store = Store(level, limits={"record_bytes_max": 100_000})
+def is_result_kept(store, name, size):
+    about = {"tenant": "t", "key": store.key(name), "session": store.session, "attempt": 1}
+    return not isinstance(store.do(c.CompleteRecord(**about, result=bytes(size))), Rejected)
+
+
+@pytest.mark.parametrize(
+    ("level", "limit"), [(11, "record_bytes_max"), (11, "record_disk_bytes_max"), (10, "record_bytes_max")]
+)
+def test_large_result_of_effect_exceeds_a_full_store(level, limit):
+    store = Store(level, limits={limit: 100_000})
     store.begin("a", decorated=True)
     store.fill_with_keys()
     store.begin("b", decorated=True)
-    about = {"tenant": "t", "key": store.key("a"), "session": store.session, "attempt": 1}
-    assert isinstance(store.do(c.CompleteRecord(**about, result=bytes(size))), Rejected) != fits
+    assert is_result_kept(store, "a", 4 * SIZE) == (level == 11)
+
+
+def test_results_of_begun_effects_take_at_most_an_eighth_of_the_memory():
+    store = Store(limits={"live_record_bytes_max": 2 * SIZE, "memory_bytes_max": 8 * 10 * SIZE})
+    names = [str(number) for number in range(15)]
+    for name in names:
+        store.begin(name, decorated=True)
+    assert [is_result_kept(store, name, SIZE) for name in names] == [True] * 11 + [False] * 4
+    assert store.begin("next", decorated=True).reason is Reason.RECORDS_FULL
 
 
 def test_large_result_of_run_is_stored():
