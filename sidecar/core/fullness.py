@@ -95,6 +95,8 @@ def _count_pinned(context: Context, usage: Usage) -> Mapping[str, int]:
     evictable = usage.in_history if usage.in_history and rows_give_way else usage.evictable
     if usage.kind == "record_bytes":
         evictable = context.part(Level10Results).count_droppable_bytes()
+    elif usage.kind == "live_record_bytes":
+        evictable = usage.extra  # It counts against no limit (record_space.py).
     pinned = {tenant: used - evictable.get(tenant, 0) for tenant, used in usage.used.items()}
     if usage.kind == "jobs" and usage.evictable:
         # A job that will not be due again stays while it has work.

@@ -102,7 +102,7 @@ class MemoryGuard:
         return self._measure() > WARNED * self._get_footprint().usable(memory)
 
     def track_need(self) -> int:
-        """Return the memory with which this node can restart. A restart replays each state since the snapshot.
+        """Return the memory with which this node can restart, or 0. A restart replays each state since the snapshot.
 
         So take a snapshot whenever the need has halved, as it does while the finished work of an upgrade is sealed.
         """
@@ -118,7 +118,9 @@ class MemoryGuard:
             self._runtime.node.take_snapshot(lambda *_: None)
             self._largest_bytes = size
         self._largest_bytes = max(size, self._largest_bytes)
-        return fixed + int(self._peaks[0][1] / WARNED)
+        need = fixed + int(self._peaks[0][1] / WARNED)
+        memory, _ = self._find_smallest()
+        return 0 if need < memory and self._is_short(memory) else need  # No less is safe while a store is nearly full.
 
     def _measure(self) -> float:
         used = self._machine.count_in_memory()

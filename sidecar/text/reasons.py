@@ -59,7 +59,7 @@ WORDS: Mapping[Why | None, str] = {
 _DETAILS: Mapping[tuple[Why | None, str], str] = {
     (Why.STARTING_DEADLINE, WaitCause.NO_WORKER): "no worker served the job",
     (Why.STARTING_DEADLINE, WaitCause.TIME): "it was still delayed",
-    (Why.NO_SPACE, Store.EFFECTS): "records fill the disk, the memory, a limit or a quota: see `tenure status`",
+    (Why.NO_SPACE, Store.EFFECTS): "its effects need more of the voters' memory or disk, or of a limit on records",
     (Why.NO_SPACE, Store.NEW_WORK): "new keys or triggers are rejected: see `tenure status`",
     (Why.NO_SPACE, Store.STEPS): "its steps need more of limits_step_bytes_max, or of that quota",
     (Why.NO_SPACE, Store.JOB_DATA): "its checkpoint or requests need more of limits_job_bytes_max, or of that quota",

@@ -17,7 +17,10 @@ if TYPE_CHECKING:
 
 NEARLY_FULL = 0.8
 LIMITS_SHOWN_MAX = 10
-_LIVE_ADVICE = "Settle keys in doubt, and add memory. If there is enough, set {} above what all stored keys need."
+_LIVE_ADVICE = (
+    "Add memory, or free it: let queued triggers run, continue held and failed occurrences or give them up, and settle "
+    "keys in doubt. If you have set {}, raise that too."
+)
 # For each limit that can reject new keys: what is full, and the remedy.
 KEY_LIMITS = {
     "record_disk_bytes": (

@@ -114,6 +114,13 @@ def test_tables_without_a_share_count_in_the_warning_and_the_need(kind):
     assert grown.guard.warnings() and grown.guard.track_need() > 512 * MB > empty.guard.track_need()
 
 
+def test_no_lower_memory_is_called_safe_while_a_store_is_nearly_full():
+    cluster = Cluster(512 * MB)
+    assert 0 < cluster.guard.track_need() < 512 * MB
+    cluster.fill("leases")
+    assert cluster.guard.track_need() == 0
+
+
 def test_large_machine_keeps_its_settings():
     assert Cluster(20 * MEMORY).settle() == list_limits(DEFAULTS)
 

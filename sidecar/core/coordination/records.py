@@ -251,9 +251,12 @@ class Records(Part):
         return self._stale_fence(command.tenant, command.fence_lease, command.fence_token)
 
     def begin(
-        self, command: BeginRecord, earlier_tries: int = 0, first_key: str = "", *, is_effect: bool = False
+        self, command: BeginRecord, earlier_tries: int = 0, first_key: str = "", *, job: str = ""
     ) -> RecordBegun | Rejected:
-        """Begin an attempt, or return the known outcome. A new attempt gets a number above ``earlier_tries``."""
+        """Begin an attempt, or return the known outcome. A new attempt gets a number above ``earlier_tries``.
+
+        ``job`` is that of an effect.
+        """
         if refusal := self.check_caller(command):
             return refusal
         record = self._current(command.tenant, command.key)
@@ -261,7 +264,10 @@ class Records(Part):
             return reject_other_payload()
         if record is not None and record.state is not RecordState.RETRYABLE:
             return self.answer_from(record)
-        is_accepted = command.placement.decorated or (is_effect and self._context.has(Feature.SPACE_WAITS))
+        can_wait = bool(job) and self._context.has(Feature.SPACE_WAITS)
+        if can_wait and (refusal := self.space.check_job((command.tenant, job))):
+            return refusal
+        is_accepted = command.placement.decorated or can_wait
         return self._begin_attempt(command, record, earlier_tries, first_key, is_accepted)
 
     def _begin_attempt(
@@ -337,13 +343,19 @@ class Records(Part):
 
         ended = self._with_outcome(record, RecordState.COMPLETED, result=command.result)
         refusal = self._check_capacity(ended)
-        if refusal and self._context.has(Feature.SPACE_WAITS):
-            refusal = self._context.part(Tenants).overdraw(RESERVE_PART, lambda: self._check_capacity(ended))
-            if refusal and not is_of_quota(refusal) and (can_seal(ended) or self.space.can_hold(command.result)):
-                refusal = None
+        if self._context.has(Feature.SPACE_WAITS):
+            refusal = self._check_result(ended, exceeds_limit=refusal is not None)
         if refusal is not None:
             return refusal
         return RecordCompleted(already_completed=False, revision=self._store_report(ended, command))
+
+    def _check_result(self, ended: Record, *, exceeds_limit: bool) -> Rejected | None:
+        if exceeds_limit:
+            refusal = self._context.part(Tenants).overdraw(RESERVE_PART, lambda: self._check_capacity(ended))
+            if refusal and is_of_quota(refusal):
+                return refusal
+        refusal = self.space.check_result(ended.result)
+        return None if refusal is None or can_seal(ended) else refusal
 
     def fail(self, command: FailRecord) -> Done | Rejected:
         """End an attempt without a result. The fencing token is not checked, because giving up does no harm."""

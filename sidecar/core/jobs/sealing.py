@@ -210,9 +210,10 @@ class Sealing(JobListener):
         if not all(can_seal_in_group(each) for each in records if not each.has_job_scope):
             return True
         # While an occurrence can continue, it shares its effects with job scope, and keeps those that it has received.
-        # A deploy can give that scope to a keyed effect, whose work a later due time would otherwise repeat.
-        is_trigger = bool(group[3])
-        shares = any(each.has_job_scope or (each.is_keyed_effect and not is_trigger) for each in records)
+        # A deploy can give that scope to a keyed effect, whose work a later due time would otherwise repeat. But
+        # the failures of a month must not take the memory that new keys need.
+        awaits_deploy = not group[3] and not self._records.space.is_half_full()
+        shares = any(each.has_job_scope or (each.is_keyed_effect and awaits_deploy) for each in records)
         return group in self._records.retained and (shares or self._context.part(ScopeIndex).has_loans(group))
 
     # ---- sealing and recalling -------------------------------------------------------------------------------------

@@ -1,5 +1,7 @@
 """Runs that meet a full store."""
 
+from types import SimpleNamespace
+
 import pytest
 from msgspec.structs import replace
 
@@ -299,6 +301,62 @@ def test_results_of_begun_effects_take_at_most_an_eighth_of_the_memory():
         store.begin(name, decorated=True)
     assert [is_result_kept(store, name, SIZE) for name in names] == [True] * 11 + [False] * 4
     assert store.begin("next", decorated=True).reason is Reason.RECORDS_FULL
+
+
+SMALL_MEMORY = {"live_records_max": 40, "live_record_bytes_max": 4 * SIZE, "memory_bytes_max": 8 * 60 * SIZE}
+
+
+def send_large(store, name, size=SIZE):
+    """Return whether an effect could begin. Its result must then be kept."""
+    begun = store.begin(name, decorated=True)
+    assert isinstance(begun, Rejected) or begun.outcome is not BeginOutcome.NEW or is_result_kept(store, name, size)
+    return not isinstance(begun, Rejected)
+
+
+@pytest.mark.parametrize(("size", "count"), [(SIZE, 32), (10, 75)], ids=["large results", "many effects"])
+def test_run_that_outgrows_the_memory_is_held_and_stops_no_other_work(size, count):
+    store = Store(limits=SMALL_MEMORY | {"live_records_max": 100})
+    assert sum(send_large(store, str(number), size) for number in range(100)) == count
+    store.fail()
+    assert (store.row.held, store.row.reason) == (True, "no_space: effects")
+    assert all(each.used < each.limit for each in store.machine.fullness(0))
+    assert store.do(c.BeginRecord(tenant="t", key="plain", session=store.session)).outcome is BeginOutcome.NEW
+    store.define("other")
+    store.serve(store.session, jobs=("j", "other"), slots=8, plain_keys=True, follows_paths=True)
+    other = store.do(c.TriggerJob(tenant="t", name="other", key="trigger/other/0", **WHO))
+    key = f"{store.machine.idempotency_key(store.machine.occurrence('t', 'other', other.due_ms, other.sequence))}-a"
+    assert store.do(c.BeginRecord(tenant="t", key=key, session=store.session)).outcome is BeginOutcome.NEW
+
+
+def test_runs_whose_large_results_fill_the_memory_all_finish():
+    store = Store(limits=SMALL_MEMORY, **TOGETHER)
+    runs = [store.created, *(store.trigger() for _ in range(7))]
+    for store.created in runs:
+        assert store.begin("first", decorated=True).outcome is BeginOutcome.NEW
+    for store.created in runs:
+        assert is_result_kept(store, "first", 5 * SIZE)
+    waited = 0
+    for _ in range(30):
+        for store.created in runs:
+            if store.row.run and send_large(store, "first") and send_large(store, "second"):
+                store.do(c.CompleteRun(**store.holder))
+            elif store.row.run:
+                store.fail()
+                waited += 1
+        store.pass_time(5)
+    assert waited >= len(runs) and store.machine.job("t", "j").succeeded == len(runs)
+
+
+def test_failed_due_times_with_keyed_effects_leave_memory_for_new_keys():
+    store = Store(limits={"live_records_max": 40}, **TOGETHER)
+    for _ in range(30):
+        store.pass_time(1)
+        store.created = SimpleNamespace(due_ms=EPOCH_MS + store.now_ms + 1, sequence=0)
+        assert not store.misses_due_time("j")
+        assert all(store.send(name, key_definition="item").outcome is BeginOutcome.NEW for name in "ab")
+        store.fail()
+    assert store.machine.job("t", "j").failed == 30
+    assert store.do(c.BeginRecord(tenant="t", key="plain", session=store.session)).outcome is BeginOutcome.NEW
 
 
 def test_large_result_of_run_is_stored():

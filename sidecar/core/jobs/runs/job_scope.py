@@ -95,16 +95,18 @@ class JobScope(Part):
             return claim
         if command.peek:  # The caller wants only a known outcome, and no new attempt.
             return reject(Reason.RECORD_NOT_FOUND, "no occurrence of the job has an outcome for this effect")
-        return self._begin_attempt(command, others, first_key)
+        return self._begin_attempt(command, run.job, others, first_key)
 
-    def _begin_attempt(self, command: BeginRecord, others: Iterable[Record], first_key: str) -> RecordBegun | Rejected:
+    def _begin_attempt(
+        self, command: BeginRecord, job: str, others: Iterable[Record], first_key: str
+    ) -> RecordBegun | Rejected:
         """Begin an attempt that continues the numbering of ``others``, the other occurrences' tries of the effect."""
         # An attempt number above 1 makes the client look up whether the effect has already happened.
         tries = [each.attempt for each in others if each.needs_lookup]
         if command.owner_loss is OwnerLoss.RETRY and self._was_restored_recently():
             tries.append(1)  # The restore may have lost an attempt.
         command = replace(command, retention_ms=max(command.retention_ms, RETENTION_LONG_MS))
-        return self._records.begin(command, earlier_tries=max(tries, default=0), first_key=first_key, is_effect=True)
+        return self._records.begin(command, earlier_tries=max(tries, default=0), first_key=first_key, job=job)
 
     def find_answer(self, occurrence: ProgressKey, key: str) -> Record | None:
         """Return another occurrence's record of the same effect, or None. Retryable records do not count.

@@ -159,9 +159,10 @@ class SpaceWaits(JobListener):
             return not self._steps.check_growth(progress_key(row), shortage.size_bytes)
         if shortage.store is Store.JOB_DATA:
             return not self._occurrences.free_bytes_for(tenant, shortage.size_bytes)
+        space = self._records.space
         if shortage.store is Store.EFFECTS:
-            return not self._records.space.check_any(tenant, is_new_key=False)
-        no_key = self._records.space.check_any(tenant, is_new_key=True)
+            return not (space.check_any(tenant, is_new_key=False) or space.check_job((tenant, row.job)))
+        no_key = space.check_any(tenant, is_new_key=True)
         no_payload = self._occurrences.free_bytes_for(tenant, NEW_KEY_MAX["record_bytes"])
         return not (no_key or no_payload or self._tenants.usage["occurrences"].refusal(tenant))
 
