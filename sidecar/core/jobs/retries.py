@@ -7,6 +7,8 @@ Rules
     pause or a drain, the occurrence waits. During a kill, the retry is rejected.
   * A retry is rejected if the payload and checkpoint are gone, or if repeats.py finds an obstacle: an effect is in
     doubt, or another occurrence of the same due time has succeeded, is unfinished or is forgotten.
+  * The disk can hold far more failures than the memory. So a sealed one (sealing.py) is not retried while the
+    occurrences or their data are at their limit, or while steps or records fill two thirds of theirs.
   * An at-most-once occurrence that may have started runs again only if the command explicitly asks for that.
   * An operator can drop a stored step and the later ones (steps.py). That is rejected if a checkpoint followed the
     step, because the handler would continue with what it made of the old result.
@@ -27,6 +29,7 @@ from msgspec.structs import replace
 
 from sidecar.core.coordination.restored import Restoration
 from sidecar.core.coordination.switches import Switches
+from sidecar.core.coordination.tenants import Tenants
 from sidecar.core.jobs import reasons
 from sidecar.core.jobs.commands import RetryOccurrence
 from sidecar.core.jobs.holds import occurrence_not_found
@@ -54,12 +57,15 @@ from sidecar.core.jobs.repeats import (
 )
 from sidecar.core.jobs.specification import STARTING_DEADLINE_MAX_MS
 from sidecar.core.jobs.steps import Steps
-from sidecar.core.kernel.context import Context
+from sidecar.core.kernel.context import Context, reject_at_capacity
 from sidecar.core.kernel.events import Kind
 from sidecar.core.kernel.identity import Role
 from sidecar.core.kernel.levels import Feature
 from sidecar.core.kernel.part import Handlers, Part
 from sidecar.core.kernel.results import Done, Reason, Rejected, StepsDropped, job_not_found
+
+# Recent history takes up to half of a limit on memory, and the retried runs need space to continue.
+FREE_PART = 3
 
 
 class Retries(Part):
@@ -74,6 +80,19 @@ class Retries(Part):
 
     def handlers(self) -> Handlers:
         return {RetryOccurrence: self.retry}
+
+    def check_memory(self, command: RetryOccurrence) -> Rejected | None:
+        """Return a rejection if the occurrence is sealed, and must stay so for now. Call this before it is recalled."""
+        key = key_of(command)
+        if command.wake or key in self._occurrences.table or self._occurrences.find(key) is None:
+            return None
+        usage = self._context.part(Tenants).usage
+        for each in (usage["step_bytes"], usage["live_records"], usage["live_record_bytes"]):
+            most = each.limit - each.limit // FREE_PART
+            if each.total > most:
+                what = "the retry does not fit the memory until more work has finished"
+                return reject_at_capacity(Reason.OCCURRENCES_FULL, what, each.limit_name, most)
+        return usage["occurrences"].refusal(command.tenant) or self._occurrences.free_bytes_for(command.tenant, 1)
 
     def retry(self, command: RetryOccurrence) -> Done | Rejected:
         """Queue an ended occurrence again with all its attempts, after dropping any steps that the command names."""

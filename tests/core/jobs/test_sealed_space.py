@@ -101,6 +101,34 @@ def test_large_occurrence_is_sealed_at_once_and_retried_whole(database):
     assert store.begin("send0").outcome is BeginOutcome.COMPLETED
 
 
+@pytest.mark.parametrize(
+    ("kind", "most"),
+    [
+        ("occurrences", 6),
+        ("job_bytes", 9_000),
+        ("step_bytes", 12_000),
+        ("live_records", 20),
+        ("live_record_bytes", 20_000),
+    ],
+)
+def test_retries_of_sealed_failures_stay_within_the_memory(database, kind, most):
+    store = Events(database, **{f"{kind}_max": most})
+    failed = [store.handle(text=bytes(1_000), fails=True) for _ in range(30)]
+    store.settle_down()
+    batches = 0
+    while failed:
+        answers = [store.do(c.RetryOccurrence(tenant="t", job="j", due_ms=k[2], sequence=k[3], **WHO)) for k in failed]
+        assert store.machine.usage[kind].total <= most + 1_000 * kind.endswith("bytes")
+        rejected = [key for key, answer in zip(failed, answers, strict=True) if isinstance(answer, Rejected)]
+        assert len(rejected) < len(failed) and store.kept(rejected) == rejected
+        while runs := store.machine.session_runs(store.session):
+            store.do(c.CompleteRun(tenant="t", session=store.session, run=runs[0].run, token=runs[0].token))
+        store.settle_down()
+        failed = rejected
+        batches += 1
+    assert batches > 2 and store.machine.job("t", "j").succeeded == 30
+
+
 @pytest.mark.parametrize("limit", [{"occurrences_max": 2}, {"job_bytes_max": 6_000}, {"step_bytes_max": 3_000}])
 def test_small_memory_loses_no_history(database, limit):
     store = Events(database, **limit)
