@@ -94,6 +94,10 @@ class Client(ABC):
         """Begin a new random key, and complete it with a result. Only the clients of ``bench.keys`` can."""
         raise NotImplementedError
 
+    async def run_job(self) -> None:
+        """Trigger a job that this client serves, and wait for its start. Only one stream client of a process can."""
+        raise NotImplementedError
+
 
 def random_key() -> str:
     return os.urandom(16).hex()
@@ -196,6 +200,8 @@ class Stream(Client):
         self._agent = agent
         self._held: tenure.Lease | None = None
         self._written: tenure.Attempt | None = None
+        self._working: asyncio.Task[None] | None = None
+        self._starts: asyncio.Queue[tenure.Run] = asyncio.Queue()
 
     async def acquire(self) -> None:
         self._held = await self._agent.acquire(self.name, timeout=self.timeout_s)
@@ -218,6 +224,18 @@ class Stream(Client):
         attempt = await self._agent.begin(random_key(), on_owner_loss="retry", timeout=self.timeout_s)
         assert isinstance(attempt, tenure.Attempt)
         await attempt.complete(self.value, timeout=self.timeout_s)
+
+    async def run_job(self) -> None:
+        job = self.name.replace("/", "-")
+        if self._working is None:
+            await self._agent.apply_job(job, owner="bench", runbook_url="https://example.org/bench")
+            self._agent.job(job)(self._note_start)
+            self._working = asyncio.create_task(self._agent.work())
+        await self._agent.trigger_job(job, payload=self.value, timeout=self.timeout_s)
+        await asyncio.wait_for(self._starts.get(), self.timeout_s)
+
+    async def _note_start(self, run: tenure.Run) -> None:
+        self._starts.put_nowait(run)
 
 
 @contextlib.asynccontextmanager

@@ -51,6 +51,7 @@ WORKS = {
     "lock": Work("acquire an uncontended lock, then release it", "acquire", "release"),
     "write": Work("write a value", "write"),
     "key": Work("begin a new key, then complete it", "store_key"),
+    "run": Work("trigger a job without a key, and wait until its handler starts", "run_job"),
 }
 
 

@@ -6,8 +6,8 @@ has an agent, and runs in a cgroup that also limits its page cache. The phases a
   reads    a page of history, a search and 'explain', in this cluster and in one with 1,000 events, in turns
   traffic  events arrive at a fixed rate. Halfway, the leader is killed, and stays down for a thirtieth of the time
 
-The exit status is 1 if an event is rejected, an effect or a key is lost or repeated, a process exits, or the largest
-voter's own memory grows by 5 % between the third sixth of the time and the last.
+The exit status is 1 if an event is rejected, an effect or a key is lost or repeated, a process exits, or a voter's
+own memory grows by 5 % from the third quarter of the time to the last.
 """
 
 from __future__ import annotations

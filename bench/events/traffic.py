@@ -10,9 +10,11 @@ import sys
 import time
 from collections import Counter
 
+import grpc.aio
 import tenure
+from tenure.v1 import job_pb2, job_pb2_grpc
 
-from bench.clients import describe_error
+from bench.clients import CHANNEL_OPTIONS, TENANT, TIMEOUT_S, describe_error
 from bench.durable.receiver import Receiver
 from bench.events.history import PAYLOAD, EventStore, key_of_event
 from bench.keys.memory import read_own_mb
@@ -37,6 +39,7 @@ class Traffic:
         self._receiver = Receiver()
         self._agents: list[Process] = []
         self._accepted: set[str] = set()  # the keys of the triggers
+        self._held: set[str] = set()
         self._delays_s: list[float] = []
         self._own_mb: dict[str, list[float]] = {node: [] for node in store.cluster.names}
         self.faults = Counter[str]()
@@ -54,7 +57,7 @@ class Traffic:
                 for number in range(round(self._per_second * self._duration_s)):
                     await asyncio.sleep(began_s + number / self._per_second - time.monotonic())
                     tasks.create_task(self._deliver(client, f"{time.time_ns()}-{number}", number % REPEATED_PART == 0))
-            await self._drain()
+            await self._drain(self._cluster.addresses[survivor])
             self._cluster.require_running(*self._agents)
 
     async def _start_agents(self, cleanup: contextlib.AsyncExitStack) -> None:
@@ -104,12 +107,18 @@ class Traffic:
                 cpu = ", ".join(f"{read_cpu_s(each.pid):.0f}" for each in self._cluster.nodes.values() if each.running)
                 print(f"{len(self._accepted):,} events, {unfinished:,} unfinished; {used} MB; {cpu} s of CPU time")
 
-    async def _drain(self) -> None:
-        for _ in range(DRAINED_WITHIN_S):
-            await asyncio.sleep(1)
-            self.faults["an effect is missing"] = self._receiver.count_missing(self._accepted, events.EFFECTS)
-            if not self.faults["an effect is missing"]:
-                return
+    async def _drain(self, address: str) -> None:
+        """Wait for all effects. An event is held instead if one of its effects was beginning at the killed voter."""
+        request = job_pb2.ListOccurrencesRequest(tenant=TENANT, held_only=True, page_size=events.SLOTS)
+        async with grpc.aio.insecure_channel(address, CHANNEL_OPTIONS) as channel:
+            for _ in range(DRAINED_WITHIN_S):
+                await asyncio.sleep(1)
+                page = await job_pb2_grpc.JobServiceStub(channel).ListOccurrences(request, timeout=TIMEOUT_S)
+                self._held = {each.payload_excerpt.strip() for each in page.occurrences}
+                missing = self._receiver.count_missing(self._accepted - self._held, events.EFFECTS)
+                if not missing:
+                    return
+        self.faults["an effect is missing"] = missing
 
     def report(self) -> None:
         """Print the figures, and add the faults that they show."""
@@ -119,14 +128,15 @@ class Traffic:
         self.faults["an effect has no event"] += len(self._receiver.senders.keys() - self._accepted)
         delays_ms = [each * 1_000 for each in statistics.quantiles(self._delays_s, n=100, method="inclusive")]
         print(f"{len(self._accepted):,} events were accepted, and {self._receiver.effects.total():,} effects received")
+        print(f"{len(self._held)} events are held for review")
         print(
             f"a trigger took {delays_ms[49]:.0f} ms, {delays_ms[98]:.0f} ms at p99, at most {max(self._delays_s):.1f} s"
         )
-        sixth = SAMPLES // 6
-        early_mb = max(statistics.median(sizes[2 * sixth : 3 * sixth]) for sizes in self._own_mb.values())
-        late_mb = max(statistics.median(sizes[-sixth:]) for sizes in self._own_mb.values())
-        peak_mb = max(map(max, self._own_mb.values()))
-        print(f"own memory: {early_mb:.0f} MB before the kill, {late_mb:.0f} MB at the end, at most {peak_mb:.0f} MB")
-        if late_mb > GROWTH_MAX * early_mb:
-            self.faults["the memory has grown"] += 1
+        quarter = SAMPLES // 4
+        for node, sizes in self._own_mb.items():
+            medians = [statistics.median(sizes[start : start + quarter]) for start in range(0, SAMPLES, quarter)]
+            by_quarter = ", ".join(f"{each:.0f}" for each in medians)
+            print(f"own memory of {node}: {by_quarter} MB in the four quarters, and at most {max(sizes):.0f} MB")
+            if medians[3] > GROWTH_MAX * medians[2]:  # A leader has more connections, so the roles must be the same.
+                self.faults["the memory has grown"] += 1
         self.faults = +self.faults

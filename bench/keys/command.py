@@ -6,7 +6,8 @@ the results of 200 random keys. The phases are:
   restart    64 callers store new keys; then a follower is killed, and starts again
   backup     'tenure backup save' at a follower, then 'tenure backup verify'
   catch-up   a follower loses its disk, and copies the leader's keys
-  speed      1 and 64 callers begin and complete new keys, also in an empty cluster of each checkout
+  speed      1 and 64 callers begin and complete new keys, also in an empty cluster of each checkout. One caller then
+             takes locks, and runs a job without keys
 
 Another 30 keys a second arrive during a restart, a backup and a catch-up. Only Tenure has a backup and a catch-up.
 "own MB" is the peak of anonymous and shared memory. "pause" is the longest block of the event loop, or 10 ms if all
@@ -50,7 +51,7 @@ PHASES = (*TRIALS, "speed")
 WORKLOADS = {
     "disk": "The directory of one node.",
     "phases": "Time, peak memory and the longest pause of the event loop.",
-    "speed": "A new key is begun and completed.",
+    "speed": "A new key is begun and completed, a lock acquired and released, or a job triggered and run.",
 }
 
 
@@ -88,10 +89,12 @@ async def compare_speed(context: Context, stores: Sequence[Store]) -> None:
         for empty in await stack.enter_async_context(context.clusters(stores[0].voters)):
             empty.label = f"{empty.label}, empty"
             pairs.append((empty, TenureStore.kind))
-        for clients in (1, context.size.crowd):
+        cases = [("a new key", "key", 1), ("a new key", "key", context.size.crowd)]
+        for case, work, clients in (*cases, ("a lock", "lock", 1), ("a run without keys", "run", 1)):
             for _ in range(context.size.rounds):
                 for cluster, kind in pairs:
-                    await context.measure("a new key", cluster, kind, "key", clients)
+                    if work == "key" or kind == TenureStore.kind:
+                        await context.measure(case, cluster, kind, work, clients)
         for store in stores:
             await store.check_sample()
 

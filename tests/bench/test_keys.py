@@ -20,6 +20,7 @@ def test_every_phase_is_measured(tmp_path):
     for case in ("restart", "backup", "catch-up"):
         assert measured[case, "Tenure, follower"]["own_mb"][0] > 10
     assert {("restart", "Redis"), ("a new key", "Tenure, stream, empty"), ("a new key", "Redis")} <= set(measured)
+    assert {("a lock", "Tenure, stream"), ("a run without keys", "Tenure, stream")} <= set(measured)
     logs = "".join(log.read_text() for log in tmp_path.glob("tenure-*/logs/n?.log"))
     assert "replaced by the leader's snapshot" in logs
 
