@@ -22,6 +22,7 @@ MB = 1_000_000
 EMPTY_BYTES = 80 * MB
 # User data is held three times while a follower catches up: in its old state, the snapshot, and its new state.
 MEMORY_FACTOR = 3
+FETCHED_FACTOR = 4  # Reads in flight exceed that limit, and large rows leave gaps in the heap.
 # Memory per row in one state, including the row's share of a snapshot.
 ROW_BYTES = {
     "jobs": 4_000,
@@ -63,7 +64,8 @@ class Footprint:
         states = 2 if has_peers else 1
         # Only a stalled disk fills the unwritten rows. They then take the place of the second state, if there is one.
         unwritten = UNWRITTEN_BYTES_MAX // (UNWRITTEN_SHED_PART if has_peers else 1)
-        self.fixed = EMPTY_BYTES + FETCHED_BYTES_MAX + trimmed.BYTES_MAX + unwritten + states * events_max * EVENT_BYTES
+        caches = FETCHED_FACTOR * FETCHED_BYTES_MAX + trimmed.BYTES_MAX
+        self.fixed = EMPTY_BYTES + caches + unwritten + states * events_max * EVENT_BYTES
         self._costs = dict.fromkeys(WEIGHTS, float(MEMORY_FACTOR))
         self._costs |= {kind: states * size for kind, size in (ROW_BYTES | OTHER_ROW_BYTES).items()}
         self._costs["live_records"] += states * effects_part * EFFECT_BYTES

@@ -97,7 +97,13 @@ def accepts_new_key(node):
         return bool(agent.call("begin_record", [{"key": os.urandom(8).hex()}], "RECORDS_FULL"))
 
 
-async def run_job_with_effect(node):
+async def accept_job(node):
+    async with tenure.connect(node.address, timeout=START_S) as client:
+        await client.apply_job("mail", **MANUAL)
+        return await client.trigger_job("mail")
+
+
+async def run_job_with_effect(node, accepted):
     @tenure.step
     async def draft():
         return "x" * 10_000
@@ -112,9 +118,8 @@ async def run_job_with_effect(node):
         async def mail(run):
             return await send(await draft())
 
-        await client.apply_job("mail", **MANUAL)
         async with working(client):
-            return await client.wait_for_result(await client.trigger_job("mail"))
+            return await client.wait_for_result(accepted)
 
 
 def list_memory_warnings(node):
@@ -129,6 +134,7 @@ def test_capped_node_rejects_keys_and_restarts(tmp_path, limit_file, error_bytes
     try:
         start(node)
         assert not list_memory_warnings(node)
+        accepted = asyncio.run(accept_job(node))
         keys = fill(node, error_bytes)
         assert len(keys) > 500_000 // (error_bytes + 1_000)
         for command in (["cluster", "snapshot"], ["backup", "save", str(tmp_path / "full.backup")]):
@@ -138,7 +144,7 @@ def test_capped_node_rejects_keys_and_restarts(tmp_path, limit_file, error_bytes
         start(node)
         assert list_keys(node) == keys
         assert list_memory_warnings(node) and not accepts_new_key(node)
-        assert asyncio.run(run_job_with_effect(node)) == 10_000
+        assert asyncio.run(run_job_with_effect(node, accepted)) == 10_000
 
         limit_file.write_text(str(2 * CAP_BYTES))
         wait_until(lambda: accepts_new_key(node), START_S)

@@ -20,7 +20,7 @@ from sidecar.sealed_rows import Found, Moment, Query, Row
 
 # Fetched rows stay after their apply, because responses read them again. These limits exceed what is read ahead.
 FETCHED_MAX = 16_384
-FETCHED_BYTES_MAX = 32 << 20
+FETCHED_BYTES_MAX = 8 << 20
 WANTED_MAX = 1_024
 _ROW_OVERHEAD_BYTES = 400  # in memory
 
@@ -35,6 +35,11 @@ class Change(msgspec.Struct, frozen=True, array_like=True, gc=False):
     row: Row
     key: bytes
     checksum: int
+
+    @property
+    def result(self) -> bytes:
+        """The part of which a snapshot holds no copy (snapshot.py)."""
+        return self.row.body
 
 
 class Batch:

@@ -42,7 +42,7 @@ NOT_DRAWN = {
         *.estimates.DEFAULT_PART *.spending.SPARE_PART *.call_log.STEP_BYTES_PART *.event_history._EVICTED_PART
         *.WARNING_PERCENT *.RECOVERY_PERCENT *.long_histories.FULL_PERCENT *.occurrences.REPORT_WAIT_DIVISOR
         *.erasure.EVENTS_PER_ROW *.record_space.EFFECTS_PART *.record_space.*NEW_KEY_* *.ledger._ROW_BYTES
-        *.tenants.OVERDRAFT_PART
+        *.tenants.OVERDRAFT_PART *.record_space.RESULTS_PART *.record_space.OTHER_JOBS_PART *.retries.FREE_PART
     """,
     "the length of a delay or of a window": """
         *.HELD_RETRY_DELAY_MAX_MS *_RETRY_DELAY_MS *.records.RETAINED_MS *.tenants.QUIET_MS *.budgets.SKEW_MS
