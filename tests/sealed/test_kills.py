@@ -1,12 +1,13 @@
 """A node is killed at each step of a write, a snapshot, a transfer and the migration, and no key is lost."""
 
 import functools
+import re
 
 import pytest
 from tenure.v1 import dedup_pb2
 
 from sidecar.core.kernel.levels import LEVEL, Feature
-from tests.sealed.cluster import SHORT_LOG, SHRUNK, Cluster, ask, is_running, killed, set_fault
+from tests.sealed.cluster import FAULTS, SHORT_LOG, SHRUNK, Cluster, ask, end_fault, is_running, killed, set_fault
 from tests.support.stored_keys import WAIT_S, keys_at, metric, result_of, written
 from tests.support.waiting import eventually
 
@@ -28,10 +29,15 @@ records.Records._seal_slice = seal_slice
 """
 
 
-async def finish(cluster):
+NO_SCRUB = "\nfrom sidecar.consensus.sealed import scrub; scrub.Scrub.advance = lambda *_: None"  # It delays deletions.
+PATIENT_LEADER = "\nfrom sidecar.consensus.sealed import copies; copies.STALLED_S = 600"
+RESTARTED_COPY = "discarded the incoming snapshot"
+
+
+async def finish(cluster, *, may_restart_copy=False):
     await cluster.check()
     await cluster.scrubbed()
-    assert cluster.list_damage() == []
+    assert [each for each in cluster.list_damage() if not (may_restart_copy and RESTARTED_COPY in each)] == []
     for node in cluster.nodes:
         assert metric(node, "records") == len(cluster.acknowledged)
         assert len(list((node.folder / node.node / "sealed").glob("*.sqlite3"))) == 1
@@ -147,7 +153,30 @@ async def test_leader_killed_in_transfer_loses_no_key(tmp_path, step):
             await cluster.store(keys, 10)  # This needs the follower.
             assert "replaced by the leader's snapshot" in follower.log.read_text() and not is_running(leader)
         await cluster.start()
-        await finish(cluster)
+        await finish(cluster, may_restart_copy=True)  # The next leader may have deleted the removals too.
+
+
+async def test_copy_survives_removals_and_newer_snapshots(tmp_path):
+    async with Cluster(tmp_path, 3, FAULTS + NO_SCRUB + PATIENT_LEADER, **SHORT_LOG) as cluster:
+        leader, other, follower = cluster.nodes
+        await cluster.start()
+        await cluster.lead(leader)
+        async with keys_at(leader) as keys:
+            old = await cluster.store(keys, 50)
+            await written(*cluster.nodes)
+            follower.kill()
+            await cluster.outrun(keys, leader, other)
+            set_fault(follower, "hung-writes")
+            follower.start()
+            await eventually(lambda: re.search("at number [1-9]", str(follower.get("readyz")[1])), WAIT_S)
+            await replace_results(cluster, keys, old[:10])
+            for _ in range(2):  # The second write would have deleted the removals.
+                await written(leader)
+                await cluster.outrun(keys, leader, other)
+        end_fault(follower, "hung-writes")
+        await cluster.start()
+        await cluster.check()
+        assert cluster.list_damage() == [] and "replaced by the leader's snapshot" in follower.log.read_text()
 
 
 @pytest.mark.parametrize("count", [1, 3], ids=["only voter", "leader"])

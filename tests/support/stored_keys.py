@@ -1,6 +1,7 @@
 """Stores plain keys in real sidecars through the API, and checks that they are still there."""
 
 import asyncio
+import hashlib
 import re
 from contextlib import ExitStack, asynccontextmanager
 
@@ -15,7 +16,9 @@ CALLERS = 32
 
 
 def result_of(key, size=0):
-    return f"result of {key}".encode().ljust(size, b".")
+    """Return a result that takes its size on disk too, because it cannot be compressed."""
+    start = f"result of {key}".encode()
+    return start + hashlib.shake_128(start).digest(max(0, size - len(start)))
 
 
 def names(count, prefix="key"):

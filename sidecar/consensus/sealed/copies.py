@@ -4,8 +4,9 @@ The snapshot's file travels as usual (raft.py). Meanwhile, the follower requests
 of their serials, and fills a new database. It installs the snapshot once that adds up to the snapshot's ledger.
 
 Rules
-  * The leader keeps nothing for a follower, and its writer continues. A follower that never finishes costs it nothing.
-  * A newer snapshot, also from another leader, continues the copy, because it only needs later rows and removals.
+  * The leader's writer continues. A follower that never finishes costs it no memory.
+  * A newer snapshot continues the copy, because it only needs later rows and removals. So the leader deletes nothing
+    while a copy advances. Another leader may have deleted such a removal. The check then fails, and the copy restarts.
   * The log store names the new database together with the snapshot, so a crash leaves either both or neither.
   * A node with damaged rows asks for the leader's snapshot, although its log needs none. So does a diverged node once
     the leader no longer has the snapshot of their comparison.
@@ -15,9 +16,10 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable
+from typing import NamedTuple
 
 from sidecar.consensus.messages import RowBlock, RowRequest, SnapshotRequest
-from sidecar.consensus.ports import CorruptStore, Database, SnapshotRefused
+from sidecar.consensus.ports import CorruptStore, Database, Loan, SnapshotRefused
 from sidecar.consensus.raft import IncomingSnapshot, Outgoing, Raft
 from sidecar.consensus.sealed.keeper import Keeper
 from sidecar.consensus.sealed.scrub import walk_index
@@ -26,6 +28,15 @@ from sidecar.sealed_rows import Moment
 RETRY_S = 3.0
 # A follower keeps asking while it has received no answer, ever more rarely. A slow link would fill with repeats.
 RETRY_MAX_S = 60.0
+STALLED_S = 30.0
+
+
+class Reader(NamedTuple):
+    """A follower that is copying this node's rows."""
+
+    loan: Loan  # from its first request
+    after: int
+    stalls_s: float
 
 
 class Copy:
@@ -60,6 +71,7 @@ class Copies:
         self._wake = wake
         self._copy: Copy | None = None
         self._serving: set[str] = set()  # the peers whose block is being read
+        self._readers: dict[str, Reader] = {}
         self._asked_s = -math.inf
         self._replies: list[tuple[str, RowBlock]] = []
 
@@ -71,6 +83,8 @@ class Copies:
         raft = self._raft
         while self._replies:
             self._send(*self._replies.pop())
+        for peer in [each for each, reader in self._readers.items() if reader.stalls_s <= self._now()]:
+            self._keeper.take_back(self._readers.pop(peer).loan)
         if raft.damage:
             self._request_snapshot()
         if raft.incoming is not None and raft.incoming.has_rows:
@@ -85,6 +99,7 @@ class Copies:
         snapshot = self._raft.store.snapshot
         if snapshot is None or not snapshot.database or peer in self._serving or not self._raft.can_be_trusted():
             return
+        self._keep_removals(peer, request.after)
         loan = self._keeper.lend(self._keeper.stored)
         self._serving.add(peer)
 
@@ -97,6 +112,16 @@ class Copies:
                 self._wake()
 
         self._keeper.run(lambda: loan.database.read_block(loan.moment, request.after), on_read)
+
+    def _keep_removals(self, peer: str, after: int) -> None:
+        reader = self._readers.get(peer)
+        if reader is not None and after == reader.after:
+            return
+        if reader is not None and after < reader.after:  # The copy has restarted.
+            self._keeper.take_back(reader.loan)
+            reader = None
+        loan = self._keeper.lend(self._keeper.stored) if reader is None else reader.loan
+        self._readers[peer] = Reader(loan, after, self._now() + STALLED_S)
 
     # ---- the follower ----------------------------------------------------------------------------------------------
 

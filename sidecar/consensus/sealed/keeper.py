@@ -19,6 +19,8 @@ import math
 from collections.abc import Callable
 from typing import Any
 
+from msgspec.structs import replace
+
 from sidecar.consensus.messages import TYPE_PAYLOAD
 from sidecar.consensus.ports import Background, CorruptStore, Database, Databases, Entry, Loan, SealedState
 from sidecar.consensus.raft import Raft
@@ -28,6 +30,7 @@ from sidecar.sealed_rows import UNWRITTEN_BYTES_MAX, UNWRITTEN_SHED_PART, Found,
 logger = logging.getLogger("tenure.consensus")
 
 READS_MAX = 4
+KEYS_PER_THREAD = 8
 READ_AHEAD_BYTES = 256 << 10  # of the log
 READ_STEP_BYTES = 24 << 10  # for one read. Finding the keys of more would pause the event loop.
 # Each random key changes a page of the index. A larger sync would delay the log's.
@@ -171,10 +174,14 @@ class Keeper:
         return 0.0 if since_s is None or self._raft.damage else self._now() - since_s
 
     def _read(self, state: SealedState) -> None:
-        """Start one read for the next entries of the log."""
+        """Start the reads for the next entries of the log. Each key may wait for the disk, so threads share them."""
         query = self._plan_read(state) if self._reads < READS_MAX else None
-        if query is None:
-            return
+        if query is not None:
+            parts = min(READS_MAX - self._reads, math.ceil(len(query.keys) / KEYS_PER_THREAD))
+            for part in range(parts):
+                self._start_read(state, replace(query, keys=query.keys[part::parts]))
+
+    def _start_read(self, state: SealedState, query: Query) -> None:
         database = self.database
         assert database is not None
         began_s = self._now()
