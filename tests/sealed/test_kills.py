@@ -2,6 +2,7 @@
 
 import functools
 import re
+import shutil
 
 import pytest
 from tenure.v1 import dedup_pb2
@@ -164,8 +165,10 @@ async def test_copy_survives_removals_and_newer_snapshots(tmp_path):
         async with keys_at(leader) as keys:
             old = await cluster.store(keys, 50)
             await written(*cluster.nodes)
-            follower.kill()
             await cluster.outrun(keys, leader, other)
+            follower.kill()
+            shutil.rmtree(follower.settings["data_dir"])
+            follower.settings["bootstrap"] = "false"
             set_fault(follower, "hung-writes")
             follower.start()
             await eventually(lambda: re.search("at number [1-9]", str(follower.get("readyz")[1])), WAIT_S)

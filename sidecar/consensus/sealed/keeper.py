@@ -31,6 +31,7 @@ logger = logging.getLogger("tenure.consensus")
 
 READS_MAX = 4
 KEYS_PER_THREAD = 8
+READS_PER_APPLY = 3  # An entry can wait for a free thread, for its own read, and for the rows that this one names.
 READ_AHEAD_BYTES = 256 << 10  # of the log
 READ_STEP_BYTES = 24 << 10  # for one read. Finding the keys of more would pause the event loop.
 # Each random key changes a page of the index. A larger sync would delay the log's.
@@ -63,6 +64,7 @@ class Keeper:
         self._is_writing = False
         self._write_began_s = -math.inf
         self._reads = 0
+        self.apply_delay_s = 0.0  # judging by the last read
         self._damaged_s = -math.inf
         self._read_ahead_index = 0
         self._failure: BaseException | None = None
@@ -189,6 +191,7 @@ class Keeper:
 
         def on_found(found: Found | None) -> None:
             self._reads -= 1
+            self.apply_delay_s = READS_PER_APPLY * (self._now() - began_s)
             self.on_read(self._now() - began_s)
             if found is not None:
                 state.supply(query, found)
