@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import deque
 from hashlib import blake2b
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from tenure.v1 import job_pb2
 
@@ -17,7 +17,7 @@ from sidecar.services.translate.trigger_keys import hash_trigger_key, trigger_re
 
 CUSTOMERS = 10_000
 EFFECTS = 10
-PLACEMENT = {"decorated": True, "key_definition": "d" * 16, "arguments": "a" * 38, "inputs": "i" * 28}
+PLACEMENT: dict[str, Any] = {"decorated": True, "key_definition": "d" * 16, "arguments": "a" * 38, "inputs": "i" * 28}
 FINGERPRINT = bytes(64)
 RESULT = b'{"id":"msg_0123456789abcdef01234567"}'
 

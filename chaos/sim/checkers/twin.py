@@ -82,6 +82,7 @@ NOT_COMPARED = {
     "SealedRows.latest": "it is an index of this node's unwritten rows, and each result of a command depends on it",
     "SealedRows.erased": "it only hastens this node's next snapshot",
     "SealedRows._fetched": "it is a cache of this node's database",
+    "SealedRows._excused_bytes": "it only paces this node's applies",
     "SealedRows._fetched_bytes": "it is the size of that cache",
     "SealedRows._wanted": "it describes this node's reads",
     "SealedRows._wanted_ms": "it describes this node's reads",
@@ -108,7 +109,7 @@ UNORDERED = {
     "Turns._jobs", "Elections._by_tenant", "Backoff.served", "Usage.evictable", "SpentEffects._unspent",
     "Budgets._spent_from", "Coverage._terms", "References._names", "References._users", "Notifications._by_topic",
     "Occurrences._attached", "Requests._quoting", "Family._failures",
-    "SealedScopes._by_name", "SealedScopes._by_name[]",
+    "SealedScopes._by_name", "SealedScopes._by_name[]", "RecordSpace._of_jobs",
     # Commands sort or count their entries, or take an extreme without ties.
     "Backlog.groups", "CallLog._used", "Claims._by_scope[]", "Definitions._waiting", "EventHistory._evicted",
     "EventHistory._older", "JobIndex.counted", "JobIndex.special", "Leases._queues", "Leases.held[]",

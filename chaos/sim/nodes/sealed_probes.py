@@ -24,7 +24,7 @@ class SealedProbes:
         node = self._node
         raft = node._raft
         sealed = self._machine.sealed
-        is_full = sealed.unwritten_bytes > keeper.UNWRITTEN_BYTES_MAX  # type: ignore[attr-defined]
+        is_full = sealed.backlog_bytes > keeper.UNWRITTEN_BYTES_MAX  # type: ignore[attr-defined]
         is_blocked = node.keeper.is_blocked and not raft.damage
         snapshot = raft.store.snapshot
         situations = {

@@ -155,7 +155,7 @@ class Keeper:
 
     def _may_apply(self, entry: Entry) -> bool:
         state = self._application.sealed
-        is_held = self._raft.damage or (state.unwritten_bytes > UNWRITTEN_BYTES_MAX and self._is_started())
+        is_held = self._raft.damage or (state.backlog_bytes > UNWRITTEN_BYTES_MAX and self._is_started())
         self.is_blocked = bool(is_held or (state.written and not self._prepare(entry)))
         self._waiting_since_s = (self._waiting_since_s or self._now()) if self.is_blocked else None
         return not self.is_blocked
@@ -170,7 +170,7 @@ class Keeper:
     def waited_s(self) -> float:
         """Return how long the next entry has waited for the database, or else the keys that are being rejected."""
         since_s = self._waiting_since_s
-        is_shedding = self._application.sealed.unwritten_bytes > UNWRITTEN_BYTES_MAX // UNWRITTEN_SHED_PART
+        is_shedding = self._application.sealed.backlog_bytes > UNWRITTEN_BYTES_MAX // UNWRITTEN_SHED_PART
         if since_s is None and is_shedding and self._is_writing:
             since_s = self._write_began_s
         return 0.0 if since_s is None or self._raft.damage else self._now() - since_s

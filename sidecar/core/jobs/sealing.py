@@ -220,6 +220,7 @@ class Sealing(JobListener):
 
     def _seal(self, group: ProgressKey, rows: Sequence[Occurrence]) -> None:
         tenant = group[0]
+        unwritten_bytes = self._ledger.rows.unwritten_bytes
         facts = [self._describe(row) for row in rows]
         records = self._records.seal_group(group)
         saved: dict[Any, Any] = {OCCURRENCES: rows, **self._steps.take_out(group)}
@@ -242,6 +243,7 @@ class Sealing(JobListener):
             body = pack(replace(brief, size_bytes=sum(map(len, bodies))))
             for key in bundles.list_index_keys(row):
                 self._add(tenant, key, FOREVER_MS, body, is_flagged=not row.is_plain_success and key[:1] in b"jt")
+        self._ledger.rows.excuse(self._ledger.rows.unwritten_bytes - unwritten_bytes)
         if not rows and any(record.triggered for record in records):
             history = self._occurrences.sealed.get(group[:2]) or SealedHistory(*group[:2])
             self._put_history(replace(history, keys_until_ms=max(until_ms, history.keys_until_ms)))

@@ -55,6 +55,7 @@ class SealedRows:
         self.written = self.serial = serial - len(unwritten)
         self.unwritten: deque[Change] = deque()
         self.unwritten_bytes = 0
+        self._excused_bytes = 0
         self.latest: dict[bytes, Row] = {}  # each key's last unwritten row
         self.latest_keys: list[bytes] = []  # sorted
         self.next_batch = Batch()
@@ -134,6 +135,18 @@ class SealedRows:
 
     # ---- writes --------------------------------------------------------------------------------------------------
 
+    @property
+    def backlog_bytes(self) -> int:
+        """The unwritten bytes for which a node rejects new keys, and then applies nothing."""
+        return self.unwritten_bytes - self._excused_bytes
+
+    def excuse(self, size_bytes: int) -> None:
+        """Leave the rows of one finished occurrence out of the backlog, unless a larger one is still left out.
+
+        They were in memory before, and a large run would otherwise stall the cluster until they are written.
+        """
+        self._excused_bytes = max(self._excused_bytes, size_bytes)
+
     def has_batch(self, rows: int, size_bytes: int) -> bool:
         return len(self.unwritten) >= rows or self.unwritten_bytes >= size_bytes
 
@@ -154,6 +167,7 @@ class SealedRows:
             change = self.unwritten.popleft()
             self.written = change.row.serial
             self.unwritten_bytes -= _size_of(change.row)
+            self._excused_bytes = max(0, self._excused_bytes - _size_of(change.row))
             if self.latest[change.key] is change.row:
                 del self.latest[change.key], self.latest_keys[bisect_left(self.latest_keys, change.key)]
             batch.rows[change.key] = change.row

@@ -90,6 +90,18 @@ def test_memory_has_only_the_latest_occurrences(database, monkeypatch):
     check_derived(store.machine)
 
 
+@pytest.mark.usefixtures("seals_all")
+def test_one_large_occurrence_is_no_backlog_of_the_writer(database):
+    store = Events(database)
+    rows = store.machine.sealed
+    store.handle(text=bytes(50_000), effects=20)
+    assert rows.backlog_bytes == 0 and rows.unwritten_bytes > 1_000_000
+    store.handle(text=bytes(50_000), effects=10)
+    assert 500_000 < rows.backlog_bytes < 1_000_000
+    store.node.write()
+    assert rows.backlog_bytes == rows.unwritten_bytes == 0
+
+
 def test_large_occurrence_is_sealed_at_once_and_retried_whole(database):
     store = Events(database, step_bytes_max=100_000)
     key = store.handle(text=bytes(range(256)) * 200, fails=True)
