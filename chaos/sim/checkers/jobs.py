@@ -188,6 +188,7 @@ class JobChecker:
         # Sessions that may legitimately lose runs, because the agent crashed, paused, shut down or was disconnected.
         self.excused: dict[str, None] = {}
         self._no_failure = False  # True if the current request ends a run by a deferral or a worker shutdown
+        self._is_deferral = False
         self._nothing_done = False  # True if the current request ends a run that had no effect
         self._retry_after_ms = 0  # the shortest delay that the current request allows before the next attempt
         self._handed_over = ""  # the run that the current request hands over
@@ -249,6 +250,7 @@ class JobChecker:
         claimed = result.run if isinstance(command, ClaimRun) and isinstance(result, RunClaimed) else ""
         self._settlement_events = []
         self._no_failure = isinstance(command, FailRun) and (command.worker_stopped or command.not_now)
+        self._is_deferral = isinstance(command, FailRun) and command.not_now
         self._nothing_done = self._no_failure and isinstance(command, FailRun) and command.nothing_done
         self._retry_after_ms = _shortest_delay_ms(command) if isinstance(command, FailRun) else 0
         self._handed_over = command.run if isinstance(command, FailRun) and command.handed_over else ""
@@ -757,6 +759,8 @@ class JobChecker:
             # The job may have been edited. After a deferral, allow the longer of its old and new starting deadlines.
             if key[:2] in self.jobs:
                 row.wait_max_ms = max(row.wait_max_ms, self.jobs[key[:2]].spec.starting_deadline_ms)
+            if not self._is_deferral and self._level >= 11:  # Accepted work waits for space beyond its deadline.
+                row.wait_max_ms = STARTING_DEADLINE_MAX_MS
         else:
             row.waited_ms = 0
         if event.cause == "lost" and self._world.shape.healthy and run.session not in self.excused:

@@ -116,7 +116,8 @@ def every_limit_fills(fleet):
         fleet.do(c.SetLimits(limits=c.Limits(**limits)))
         fleet.expect(KEYS_REJECTED, after=2)
         # New keys leave an eighth of a limit on records, which is filled too.
-        percents = {kind: 100 * used[kind] / limit_for_keys(used[kind]) for kind in NEW_KEY_MAX}
+        used_now = used | {"live_records": used["live_records"] + 1}  # The history is sealed, and gets a ledger line.
+        percents = {kind: 100 * used_now[kind] / limit_for_keys(used[kind]) for kind in NEW_KEY_MAX}
         fleet.expect(KEYS_REJECTED, *(full(kind, percents.get(kind, 100)) for kind in KINDS), after=4)
         remove(fleet, undo)
 
