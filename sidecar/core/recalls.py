@@ -17,9 +17,11 @@ from sidecar.core.jobs import bundles
 from sidecar.core.jobs.bundles import GetRow
 from sidecar.core.jobs.occurrence_rows import progress_key
 from sidecar.core.jobs.occurrence_table import OCCURRENCES
+from sidecar.core.jobs.retries import Retries
 from sidecar.core.jobs.runs.sealed_scopes import SealedScopes, list_names
 from sidecar.core.jobs.sealing import Sealing
 from sidecar.core.kernel.context import Context
+from sidecar.core.kernel.results import Rejected
 
 _OF_RECORD = (c.BeginRecord, c.CompleteRecord, c.FailRecord, c.ResolveRecord)
 _OF_OCCURRENCE = (c.RetryOccurrence, c.ResolveOccurrence, c.CancelOccurrence)
@@ -55,11 +57,17 @@ def list_scopes(context: Context, command: c.Command) -> Iterable[tuple[str, byt
         yield from ((command.tenant, name) for key in keys for name in list_names(command.tenant, key))
 
 
-def recall(context: Context, command: c.Command) -> None:
+def recall(context: Context, command: c.Command) -> Rejected | None:
+    """Bring back what a command may change. Return a rejection instead if it is a retry that does not fit."""
+    sealing = context.part(Sealing)
+    is_retry = isinstance(command, c.RetryOccurrence) and not command.wake
     for group in list_groups(context, command, context.part(Ledger).get):
-        context.part(Sealing).recall(group)
+        if is_retry and sealing.find_chunks(group) and (refusal := context.part(Retries).check_memory(group[0])):
+            return refusal
+        sealing.recall(group)
     for tenant, name in list_scopes(context, command):
         context.part(SealedScopes).recall(tenant, name)
+    return None
 
 
 def read_groups(context: Context, command: c.Command, get: GetRow) -> None:

@@ -81,18 +81,15 @@ class Retries(Part):
     def handlers(self) -> Handlers:
         return {RetryOccurrence: self.retry}
 
-    def check_memory(self, command: RetryOccurrence) -> Rejected | None:
-        """Return a rejection if the occurrence is sealed, and must stay so for now. Call this before it is recalled."""
-        key = key_of(command)
-        if command.wake or key in self._occurrences.table or self._occurrences.find(key) is None:
-            return None
+    def check_memory(self, tenant: str) -> Rejected | None:
+        """Return a rejection if a sealed occurrence must stay so for now. Call this before it is recalled."""
         usage = self._context.part(Tenants).usage
         for each in (usage["step_bytes"], usage["live_records"], usage["live_record_bytes"]):
             most = each.limit - each.limit // FREE_PART
             if each.total > most:
                 what = "the retry does not fit the memory until more work has finished"
                 return reject_at_capacity(Reason.OCCURRENCES_FULL, what, each.limit_name, most)
-        return usage["occurrences"].refusal(command.tenant) or self._occurrences.free_bytes_for(command.tenant, 1)
+        return usage["occurrences"].refusal(tenant) or self._occurrences.free_bytes_for(tenant, 1)
 
     def retry(self, command: RetryOccurrence) -> Done | Rejected:
         """Queue an ended occurrence again with all its attempts, after dropping any steps that the command names."""

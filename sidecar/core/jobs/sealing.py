@@ -45,7 +45,7 @@ from sidecar.core.kernel.context import Context
 from sidecar.core.kernel.levels import Feature
 from sidecar.core.kernel.ordering import Key
 from sidecar.core.kernel.snapshot import Saved, Value
-from sidecar.sealed_rows import FOREVER_MS, pack
+from sidecar.sealed_rows import FOREVER_MS, Row, pack
 
 RECENT_MAX = 2_000
 GROUPS_PER_SLICE = 5
@@ -257,11 +257,13 @@ class Sealing(JobListener):
         shared = {name: getattr(row, name) for name in bundles.SHARED_FIELDS}
         return Brief(**shared, is_rejected=is_rejected, notices=notices, size_bytes=0)
 
+    def find_chunks(self, group: ProgressKey) -> list[Row]:
+        """Return the rows of a group's bundle, or none unless it is sealed. They must have been fetched."""
+        return [] if not self.last_bundle or self.is_in_memory(group) else bundles.find_chunks(group, self._ledger.get)
+
     def recall(self, group: ProgressKey) -> None:
-        """Bring a group back into memory, if it is sealed. Its rows must have been fetched."""
-        if not self.last_bundle or self.is_in_memory(group):
-            return
-        chunks = bundles.find_chunks(group, self._ledger.get)
+        """Bring a group back into memory, if it is sealed."""
+        chunks = self.find_chunks(group)
         if not chunks:
             return
         bundle = bundles.join(chunks)

@@ -10,7 +10,7 @@ from sidecar.consensus.sealed.database import SqliteDatabase
 from sidecar.core import commands as c
 from sidecar.core.jobs import sealing
 from sidecar.core.jobs.occurrence_rows import OccurrenceState, row_key
-from sidecar.core.kernel.results import BeginOutcome, Rejected, TriggerRepeated
+from sidecar.core.kernel.results import BeginOutcome, Reason, Rejected, TriggerRepeated
 from tests.core.derived import check_derived
 from tests.core.job_specs import SPEC
 from tests.core.job_world import DAY_MS, EPOCH_MS, WHO
@@ -88,6 +88,19 @@ def test_memory_has_only_the_latest_occurrences(database, monkeypatch):
     assert list(store.rows) == keys[-5:] and len(store.machine._records.table) == 5 * 4
     assert store.kept(keys) == keys
     check_derived(store.machine)
+
+
+def test_retry_of_an_occurrence_that_expires_in_the_same_apply_needs_no_read(database):
+    store = Events(database, step_bytes_max=100_000)
+    store.change("j", history_age_ms=HOUR_MS)
+    store.handle(fails=True)
+    store.settle_down()
+    store.handle(text=bytes(60_000), fails=True)  # All is sealed now.
+    store.settle_down()
+    _, _, due_ms, sequence = store.handle(fails=True)
+    assert len(store.rows) == 1 and store.machine.sealed.written
+    retry = c.RetryOccurrence(tenant="t", job="j", due_ms=due_ms, sequence=sequence, **WHO)
+    assert store.do(retry, after_ms=2 * HOUR_MS).reason is Reason.OCCURRENCE_NOT_FOUND
 
 
 @pytest.mark.usefixtures("seals_all")
