@@ -22,11 +22,11 @@ from msgspec.structs import replace
 
 from sidecar.core.coordination.record_rows import OUTCOME_RESERVE_BYTES, Record, disk_size_of, size_of
 from sidecar.core.coordination.tenants import SEALED_KINDS, Tenants, Usage
-from sidecar.core.kernel.context import Context, reject_at_capacity
+from sidecar.core.kernel.context import Context
 from sidecar.core.kernel.field_bounds import KEPT_BYTES_MAX, KEY_BYTES_MAX
 from sidecar.core.kernel.levels import Feature
 from sidecar.core.kernel.ordering import Key
-from sidecar.core.kernel.results import Reason, Rejected
+from sidecar.core.kernel.results import Rejected
 
 EFFECTS_PART = 8
 RESULTS_PART = 8  # of the memory
@@ -124,7 +124,7 @@ class RecordSpace:
         most = self._get_results_max()
         if len(result) <= OUTCOME_RESERVE_BYTES or self._bytes.total + len(result) <= most:
             return None
-        return reject_at_capacity(Reason.RECORDS_FULL, self._bytes.what, self._bytes.limit_name, most)
+        return self._bytes.reject_at(most)
 
     def check_job(self, job: Key) -> Rejected | None:
         """Return a rejection if a job's effects have all the memory that one job may take."""
@@ -133,16 +133,13 @@ class RecordSpace:
     def _check_job(self, amounts: Amounts, total_bytes: int) -> Rejected | None:
         rows, size_bytes, excess = amounts
         part = self._tenants.overdraft_part
-        what = "the unfinished effects of this job do not fit the memory"
         for usage, used in ((self._rows, rows), (self._bytes, size_bytes)):
             most = usage.limit - usage.limit // OTHER_JOBS_PART
             if used + NEW_KEY_MAX[usage.kind] > most + (part and most // part):
-                return reject_at_capacity(Reason.RECORDS_FULL, what, usage.limit_name, most)
+                return usage.reject_at(most)
         # The results of attempts that were running can exceed the half by far, and the oldest run must still proceed.
         most = self._get_results_max() - KEPT_BYTES_MAX if part else self._get_results_max() // 2
-        if excess and total_bytes > most:
-            return reject_at_capacity(Reason.RECORDS_FULL, what, self._bytes.limit_name, most)
-        return None
+        return self._bytes.reject_at(most) if excess and total_bytes > most else None
 
     def _get_results_max(self) -> int:
         return self._bytes.limit + self._context.limits.memory_bytes_max // RESULTS_PART

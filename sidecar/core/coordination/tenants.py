@@ -23,7 +23,7 @@ import msgspec
 
 from sidecar.core.coordination.commands import SetQuotas
 from sidecar.core.kernel.commands import Limits
-from sidecar.core.kernel.context import FULL_RETRY_DELAY_MS, Context
+from sidecar.core.kernel.context import FULL_RETRY_DELAY_MS, Context, reject_at_capacity
 from sidecar.core.kernel.levels import Feature
 from sidecar.core.kernel.part import Handlers, Part
 from sidecar.core.kernel.results import Done, Reason, Rejected
@@ -261,6 +261,10 @@ class Usage:
         if growth <= 0 or self.fits(tenant, growth, beside):
             return None
         return self._capacity_refusal(tenant, growth, what or self.what)
+
+    def reject_at(self, most: int, what: str = "") -> Rejected:
+        """Return the rejection for an amount that derives from the cluster's limit."""
+        return reject_at_capacity(self.reason, what or self.what, self.limit_name, most)
 
     def _capacity_refusal(self, tenant: str, growth: int, what: str) -> Rejected:
         """Blame the tenant's own quota if that is exceeded, and otherwise the cluster's limit and its largest user."""

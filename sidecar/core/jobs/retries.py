@@ -57,7 +57,7 @@ from sidecar.core.jobs.repeats import (
 )
 from sidecar.core.jobs.specification import STARTING_DEADLINE_MAX_MS
 from sidecar.core.jobs.steps import Steps
-from sidecar.core.kernel.context import Context, reject_at_capacity
+from sidecar.core.kernel.context import Context
 from sidecar.core.kernel.events import Kind
 from sidecar.core.kernel.identity import Role
 from sidecar.core.kernel.levels import Feature
@@ -87,8 +87,7 @@ class Retries(Part):
         for each in (usage["step_bytes"], usage["live_records"], usage["live_record_bytes"]):
             most = each.limit - each.limit // FREE_PART
             if each.total > most:
-                what = "the retry does not fit the memory until more work has finished"
-                return reject_at_capacity(Reason.OCCURRENCES_FULL, what, each.limit_name, most)
+                return each.reject_at(most, "the retry does not fit until more work has finished")
         return usage["occurrences"].refusal(tenant) or self._occurrences.free_bytes_for(tenant, 1)
 
     def retry(self, command: RetryOccurrence) -> Done | Rejected:
