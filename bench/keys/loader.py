@@ -23,8 +23,9 @@ from bench.keys.population import BLOCK, key_of, list_blocks, result_of
 from sidecar.consensus.ports import Database
 from sidecar.consensus.sealed.database import SqliteDatabases
 from sidecar.core import commands as c
-from sidecar.core.coordination.ledger import LINES, SERIAL, UNWRITTEN, Line, history_sizes
+from sidecar.core.coordination.ledger import LINES, SERIAL, UNWRITTEN, Line
 from sidecar.core.coordination.sealed_records import decode_record, record_sizes
+from sidecar.core.jobs.bundles import history_sizes
 from sidecar.core.kernel.levels import LEVEL, RELEASES
 from sidecar.core.kernel.results import Rejected
 from sidecar.core.kernel.snapshot import Captured

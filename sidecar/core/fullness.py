@@ -96,7 +96,7 @@ def _count_pinned(context: Context, usage: Usage) -> Mapping[str, int]:
     if usage.kind == "record_bytes":
         evictable = context.part(Level10Results).count_droppable_bytes()
     elif usage.kind == "live_record_bytes":
-        evictable = usage.extra  # It counts against no limit (record_space.py).
+        evictable = usage.extra  # It counts against no limit (jobs/effect_space.py).
     pinned = {tenant: used - evictable.get(tenant, 0) for tenant, used in usage.used.items()}
     if usage.kind == "jobs" and usage.evictable:
         # A job that will not be due again stays while it has work.

@@ -15,7 +15,6 @@ from typing import TYPE_CHECKING
 import msgspec
 from msgspec.structs import astuple
 
-from sidecar.core.coordination.record_rows import disk_size_of
 from sidecar.core.coordination.tenants import Tenants
 from sidecar.core.kernel.agenda import Rank
 from sidecar.core.kernel.context import STAMP, Context
@@ -30,7 +29,6 @@ if TYPE_CHECKING:
 
 LineKey = tuple[int, str]
 Sizes = tuple[int, int, int, int]  # the fields of a line from ``records`` to ``history_bytes``
-_ROW_BYTES = 64  # on disk, beside its key and body
 
 
 class Line(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -52,12 +50,6 @@ SERIAL = Value(24, int, 0, since=Feature.SEALED_ROWS)
 def round_up(expires_ms: int, retention_ms: int) -> int:
     step_ms = 1 << max(10, retention_ms.bit_length() - 7)
     return -(-expires_ms // step_ms) * step_ms
-
-
-def history_sizes(key: bytes, until_ms: int, body: bytes) -> Sizes:
-    """Return the sizes of a row that is no record. One with an end belongs to records, and never goes early."""
-    disk_bytes = disk_size_of(len(key), _ROW_BYTES + len(key) + len(body))
-    return 0, 0, disk_bytes, disk_bytes if until_ms == FOREVER_MS else 0
 
 
 def find_moment(saved: Saved) -> Moment:

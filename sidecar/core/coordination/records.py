@@ -24,7 +24,7 @@ Rules
   * If the work was done but its result cannot be stored, the record is completed with an error that explains why. A
     later ``begin`` receives that error as a failure.
   * Once an attempt has begun, there is always capacity for its error, or for a result of up to 4,096 bytes. A larger
-    one may use an overdraft of its quota (tenants.py), and exceed any limit of the cluster (record_space.py).
+    one may use an overdraft of its quota (tenants.py), and exceed any limit of the cluster (jobs/effect_space.py).
   * An expired record is invisible to all requests and reads from the exact millisecond of its expiry. If many records
     expire together, their rows are removed gradually, so that no apply takes long.
   * While the fleet or the tenant is killed, no attempt can begin. Attempts can still fail, and unfenced attempts can
@@ -205,7 +205,7 @@ class Records(Part):
         self._sealed = SealedRecords(context)
         self.table = {(row.tenant, row.key): row for row in context.stored.rows(RECORDS)}
         # The remaining attributes are derived from the table.
-        self.space = RecordSpace(context)
+        self.space = self.create_space()
         self.effects_total = 0
         keys_by_state: dict[RecordState, list[RecordKey]] = {state: [] for state in RecordState}
         self._running: dict[str, dict[RecordKey, None]] = {}
@@ -232,6 +232,9 @@ class Records(Part):
         self._order = {state: SortedKeys(keys) for state, keys in keys_by_state.items()}
         self.schedule_sealing()
 
+    def create_space(self) -> RecordSpace:
+        return RecordSpace(self._context)
+
     def collect_state(self) -> Saved:
         return {RECORDS: list(self.table.values())}
 
@@ -251,12 +254,9 @@ class Records(Part):
         return self._stale_fence(command.tenant, command.fence_lease, command.fence_token)
 
     def begin(
-        self, command: BeginRecord, earlier_tries: int = 0, first_key: str = "", *, job: str = ""
+        self, command: BeginRecord, earlier_tries: int = 0, first_key: str = "", *, is_effect: bool = False
     ) -> RecordBegun | Rejected:
-        """Begin an attempt, or return the known outcome. A new attempt gets a number above ``earlier_tries``.
-
-        ``job`` is that of an effect.
-        """
+        """Begin an attempt, or return the known outcome. A new attempt gets a number above ``earlier_tries``."""
         if refusal := self.check_caller(command):
             return refusal
         record = self._current(command.tenant, command.key)
@@ -264,10 +264,7 @@ class Records(Part):
             return reject_other_payload()
         if record is not None and record.state is not RecordState.RETRYABLE:
             return self.answer_from(record)
-        can_wait = bool(job) and self._context.has(Feature.SPACE_WAITS)
-        if can_wait and (refusal := self.space.check_job((command.tenant, job))):
-            return refusal
-        is_accepted = command.placement.decorated or can_wait
+        is_accepted = command.placement.decorated or (is_effect and self._context.has(Feature.SPACE_WAITS))
         return self._begin_attempt(command, record, earlier_tries, first_key, is_accepted)
 
     def _begin_attempt(
@@ -344,18 +341,17 @@ class Records(Part):
         ended = self._with_outcome(record, RecordState.COMPLETED, result=command.result)
         refusal = self._check_capacity(ended)
         if self._context.has(Feature.SPACE_WAITS):
-            refusal = self._check_result(ended, exceeds_limit=refusal is not None)
+            refusal = self.check_result(ended, exceeds_limit=refusal is not None)
         if refusal is not None:
             return refusal
         return RecordCompleted(already_completed=False, revision=self._store_report(ended, command))
 
-    def _check_result(self, ended: Record, *, exceeds_limit: bool) -> Rejected | None:
-        if exceeds_limit:
-            refusal = self._context.part(Tenants).overdraw(RESERVE_PART, lambda: self._check_capacity(ended))
-            if refusal and is_of_quota(refusal):
-                return refusal
-        refusal = self.space.check_result(ended.result)
-        return None if refusal is None or can_seal(ended) else refusal
+    def check_result(self, ended: Record, *, exceeds_limit: bool) -> Rejected | None:
+        """Return a rejection if the result of an attempt that has begun cannot be kept."""
+        if not exceeds_limit:
+            return None
+        refusal = self._context.part(Tenants).overdraw(RESERVE_PART, lambda: self._check_capacity(ended))
+        return None if refusal and can_seal(ended) and not is_of_quota(refusal) else refusal
 
     def fail(self, command: FailRecord) -> Done | Rejected:
         """End an attempt without a result. The fencing token is not checked, because giving up does no harm."""

@@ -121,7 +121,7 @@ class Usage:
         self.kind = kind
         self.limit_name, self.reason, self.what = KINDS[kind]
         self.total = 0
-        self.extra: dict[str, int] = {}  # the part of ``used`` that counts as free (long_histories.py, record_space.py)
+        self.extra: dict[str, int] = {}  # the part of ``used`` that counts as free (long_histories.py, effect_space.py)
         self.used: dict[str, int] = {}
         self.evictable: dict[str, int] = {}  # the part of ``used`` that can give way to new entries (fullness.py)
         self.in_history: dict[str, int] = {}  # the part of ``used`` that belongs to the history of occurrences

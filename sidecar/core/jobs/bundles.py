@@ -19,15 +19,17 @@ from typing import Any, ClassVar, TypeVar
 
 import msgspec
 
-from sidecar.core.coordination.record_rows import ProgressKey
+from sidecar.core.coordination.ledger import Sizes
+from sidecar.core.coordination.record_rows import ProgressKey, disk_size_of
 from sidecar.core.jobs.occurrence_rows import Occurrence, OccurrenceState, Origin
 from sidecar.core.kernel.levels import omit_added_defaults
 from sidecar.core.kernel.ordering import Key
 from sidecar.core.kernel.sealed_view import Span
 from sidecar.core.kernel.snapshot import Saved, Table
-from sidecar.sealed_rows import Row, pack
+from sidecar.sealed_rows import FOREVER_MS, Row, pack
 
 CHUNK_BYTES = 512 << 10
+_ROW_BYTES = 64  # on disk, beside its key and body
 _END = b"\xff" * 9
 
 T = TypeVar("T")
@@ -110,6 +112,12 @@ class Bundle(msgspec.Struct, frozen=True, array_like=True):
 
     def list_records(self) -> list[str]:
         return [*(key for key, _ in self.effects), *self.path_holds, *filter(None, [self.trigger_key])]
+
+
+def history_sizes(key: bytes, until_ms: int, body: bytes) -> Sizes:
+    """Return the sizes of a row that is no record. One with an end belongs to records, and never goes early."""
+    disk_bytes = disk_size_of(len(key), _ROW_BYTES + len(key) + len(body))
+    return 0, 0, disk_bytes, disk_bytes if until_ms == FOREVER_MS else 0
 
 
 def pack_tables(saved: Saved) -> dict[int, msgspec.Raw]:

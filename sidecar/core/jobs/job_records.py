@@ -9,6 +9,7 @@ from itertools import islice
 from msgspec.structs import replace
 
 from sidecar.core.coordination.commands import (
+    BeginRecord,
     OwnerLoss,
     Placement,
 )
@@ -22,10 +23,13 @@ from sidecar.core.coordination.record_rows import (
     RetentionKind,
     TriggerEnd,
 )
+from sidecar.core.coordination.record_space import is_of_quota
 from sidecar.core.coordination.records import Records, without_extension
-from sidecar.core.coordination.sealed_records import FINAL, SEALED, is_composed
+from sidecar.core.coordination.sealed_records import FINAL, SEALED, can_seal, is_composed
+from sidecar.core.jobs.effect_space import EffectSpace
 from sidecar.core.kernel.events import Kind
 from sidecar.core.kernel.field_bounds import RETENTION_DEFAULT_MS, RETENTION_LONG_MS
+from sidecar.core.kernel.levels import Feature
 from sidecar.core.kernel.ordering import Key
 from sidecar.core.kernel.results import (
     BeginOutcome,
@@ -35,6 +39,11 @@ from sidecar.core.kernel.results import (
 
 
 class JobRecords(Records):
+    space: EffectSpace
+
+    def create_space(self) -> EffectSpace:
+        return EffectSpace(self._context)
+
     # ---- the keys of triggers and rejections -------------------------------------------------------------------------
 
     def add_trigger_key(
@@ -99,6 +108,23 @@ class JobRecords(Records):
         return next((self.table[key] for key in self._of_job.get((*job, is_open), ())), None)
 
     # ---- effects -----------------------------------------------------------------------------------------------------
+
+    def begin_effect(
+        self, command: BeginRecord, job: str, earlier_tries: int = 0, first_key: str = ""
+    ) -> RecordBegun | Rejected:
+        """Like ``begin``. A job that has all the memory that it may take gets only known outcomes."""
+        refusal = self.space.check_job((command.tenant, job)) if self._context.has(Feature.SPACE_WAITS) else None
+        if refusal is not None:
+            record = self.look_up(command.tenant, command.key)
+            if record is None or record.state is RecordState.RETRYABLE:
+                return self.check_caller(command) or refusal
+        return self.begin(command, earlier_tries, first_key, is_effect=True)
+
+    def check_result(self, ended: Record, *, exceeds_limit: bool) -> Rejected | None:
+        refusal = super().check_result(ended, exceeds_limit=exceeds_limit)
+        if (refusal and is_of_quota(refusal)) or can_seal(ended):
+            return refusal
+        return self.space.check_result(ended.result)
 
     def link(self, tenant: str, key: str, effect: Effect, begun: RecordBegun) -> RecordBegun:
         """Mark a record as an effect of an occurrence. ``begun`` is the result of ``begin``, and is returned."""

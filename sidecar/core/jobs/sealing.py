@@ -21,12 +21,12 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from sidecar.core.coordination.ledger import Ledger, history_sizes
+from sidecar.core.coordination.ledger import Ledger
 from sidecar.core.coordination.record_rows import ProgressKey, Record
 from sidecar.core.coordination.sealed_records import end_of
 from sidecar.core.coordination.tenants import Tenants
 from sidecar.core.jobs import bundles
-from sidecar.core.jobs.bundles import Brief, Bundle, SealedHistory
+from sidecar.core.jobs.bundles import Brief, Bundle, SealedHistory, history_sizes
 from sidecar.core.jobs.history_order import Standing
 from sidecar.core.jobs.interfaces import JobListener, start_checks
 from sidecar.core.jobs.job_records import JobRecords, can_seal_alone, can_seal_in_group

@@ -41,8 +41,8 @@ NOT_DRAWN = {
         *_OVERHEAD_BYTES *.ROW_BYTES *.OUTCOME_RESERVE_BYTES *.step_space.HEADROOM_PART *.tenants.RESERVE_PART
         *.estimates.DEFAULT_PART *.spending.SPARE_PART *.call_log.STEP_BYTES_PART *.event_history._EVICTED_PART
         *.WARNING_PERCENT *.RECOVERY_PERCENT *.long_histories.FULL_PERCENT *.occurrences.REPORT_WAIT_DIVISOR
-        *.erasure.EVENTS_PER_ROW *.record_space.EFFECTS_PART *.record_space.*NEW_KEY_* *.ledger._ROW_BYTES
-        *.tenants.OVERDRAFT_PART *.record_space.RESULTS_PART *.record_space.OTHER_JOBS_PART *.retries.FREE_PART
+        *.erasure.EVENTS_PER_ROW *.record_space.EFFECTS_PART *.record_space.*NEW_KEY_* *.bundles._ROW_BYTES
+        *.tenants.OVERDRAFT_PART *.effect_space.RESULTS_PART *.effect_space.OTHER_JOBS_PART *.retries.FREE_PART
     """,
     "the length of a delay or of a window": """
         *.HELD_RETRY_DELAY_MAX_MS *_RETRY_DELAY_MS *.records.RETAINED_MS *.tenants.QUIET_MS *.budgets.SKEW_MS

@@ -106,7 +106,7 @@ class JobScope(Part):
         if command.owner_loss is OwnerLoss.RETRY and self._was_restored_recently():
             tries.append(1)  # The restore may have lost an attempt.
         command = replace(command, retention_ms=max(command.retention_ms, RETENTION_LONG_MS))
-        return self._records.begin(command, earlier_tries=max(tries, default=0), first_key=first_key, job=job)
+        return self._records.begin_effect(command, job, earlier_tries=max(tries, default=0), first_key=first_key)
 
     def find_answer(self, occurrence: ProgressKey, key: str) -> Record | None:
         """Return another occurrence's record of the same effect, or None. Retryable records do not count.

@@ -114,7 +114,7 @@ class Progress(Part):
         if command.placement.job_scope:
             begin = partial(self._scope.begin, command, run, first_key)
         else:
-            begin = partial(self._records.begin, command, first_key=first_key, job=run.job)
+            begin = partial(self._records.begin_effect, command, run.job, first_key=first_key)
         if isinstance(begun := begin(), Rejected):
             begun = self._space.on_rejected(run, begun, Shortage(Store.EFFECTS), begin)
         # A shared record belongs to another occurrence, so it is not linked to this one.

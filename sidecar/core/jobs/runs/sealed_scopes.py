@@ -13,10 +13,10 @@ from __future__ import annotations
 import re
 from collections.abc import Iterator
 
-from sidecar.core.coordination.ledger import Ledger, history_sizes
+from sidecar.core.coordination.ledger import Ledger
 from sidecar.core.coordination.record_rows import ProgressKey, Record
 from sidecar.core.coordination.sealed_records import end_of, row_key
-from sidecar.core.jobs.bundles import GetRow, scope_key
+from sidecar.core.jobs.bundles import GetRow, history_sizes, scope_key
 from sidecar.core.jobs.job_records import JobRecords, can_seal_alone
 from sidecar.core.jobs.occurrence_rows import key_name
 from sidecar.core.jobs.runs.scope_index import ScopeIndex, ScopeKey
