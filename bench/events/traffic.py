@@ -27,6 +27,7 @@ SAMPLES = 180
 DOWN_PART = 30  # of the duration, for which the killed voter stays down
 REPEATED_PART = 10  # of the events, which are delivered again, as is one of the loaded events each time
 DRAINED_WITHIN_S = 300
+RUNNING_WITHIN_S = 4 * events.MODEL_S
 GROWTH_MAX = 1.05
 
 
@@ -40,6 +41,7 @@ class Traffic:
         self._agents: list[Process] = []
         self._accepted: set[str] = set()  # the keys of the triggers
         self._held: set[str] = set()
+        self._killed_s = 0.0
         self._delays_s: list[float] = []
         self._own_mb: dict[str, list[float]] = {node: [] for node in store.cluster.names}
         self.faults = Counter[str]()
@@ -90,6 +92,7 @@ class Traffic:
         await asyncio.sleep(self._duration_s / 2)
         voter = self._store.sidecars[node]
         await voter.kill()
+        self._killed_s = time.time()
         await asyncio.sleep(self._duration_s / DOWN_PART)
         began_s = time.monotonic()
         await voter.start()
@@ -114,11 +117,15 @@ class Traffic:
             for _ in range(DRAINED_WITHIN_S):
                 await asyncio.sleep(1)
                 page = await job_pb2_grpc.JobServiceStub(channel).ListOccurrences(request, timeout=TIMEOUT_S)
-                self._held = {each.payload_excerpt.strip() for each in page.occurrences}
+                self._held = {each.payload_excerpt.strip() for each in page.occurrences if self._was_interrupted(each)}
                 missing = self._receiver.count_missing(self._accepted - self._held, events.EFFECTS)
                 if not missing:
                     return
         self.faults["an effect is missing"] = missing
+
+    def _was_interrupted(self, held: job_pb2.Occurrence) -> bool:
+        """Return whether an event has an effect in doubt, and was running at the kill. No other hold is excused."""
+        return bool(held.progress.entries) and 0 <= self._killed_s - held.due_wall_ms / 1_000 <= RUNNING_WITHIN_S
 
     def report(self) -> None:
         """Print the figures, and add the faults that they show."""
@@ -128,7 +135,7 @@ class Traffic:
         self.faults["an effect has no event"] += len(self._receiver.senders.keys() - self._accepted)
         delays_ms = [each * 1_000 for each in statistics.quantiles(self._delays_s, n=100, method="inclusive")]
         print(f"{len(self._accepted):,} events were accepted, and {self._receiver.effects.total():,} effects received")
-        print(f"{len(self._held)} events are held for review")
+        print(f"{len(self._held)} events that the kill has interrupted are held for review")
         print(
             f"a trigger took {delays_ms[49]:.0f} ms, {delays_ms[98]:.0f} ms at p99, at most {max(self._delays_s):.1f} s"
         )
