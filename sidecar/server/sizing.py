@@ -22,7 +22,7 @@ MB = 1_000_000
 EMPTY_BYTES = 80 * MB
 # User data is held three times while a follower catches up: in its old state, the snapshot, and its new state.
 MEMORY_FACTOR = 3
-FETCHED_FACTOR = 4  # Reads in flight exceed that limit, and large rows leave gaps in the heap.
+FETCHED_FACTOR = 4  # Reads in flight add to FETCHED_BYTES_MAX, and large rows leave gaps in the heap.
 # Memory per row in one state, including the row's share of a snapshot.
 ROW_BYTES = {
     "jobs": 4_000,
@@ -34,7 +34,7 @@ ROW_BYTES = {
     "sessions": 1_200,
     "requests": 700,
 }
-# The same for the tables that have no share of the memory. Their limits are constants, or follow that of jobs.
+# Memory per row of the tables that have no share of it. Their limits are constants, or follow that of jobs.
 OTHER_ROW_BYTES = {"audit_rows": 700, "budgets": 2_000, "notifications": 2_000, "sealed_histories": 700}
 EFFECT_BYTES = 1_100  # for a record's link to its occurrence
 EVENT_BYTES = 900  # for a recent event and an older one

@@ -18,7 +18,7 @@ import msgspec
 
 from sidecar.sealed_rows import Found, Moment, Query, Row
 
-# Fetched rows stay after their apply, because responses read them again. These limits exceed what is read ahead.
+# Fetched rows stay after their apply, because responses read them again. Beyond these limits, older ones go.
 FETCHED_MAX = 16_384
 FETCHED_BYTES_MAX = 8 << 20
 WANTED_MAX = 1_024
