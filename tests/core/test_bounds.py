@@ -104,6 +104,13 @@ def test_bounds_count_bytes_not_characters(text: str, fits: bool) -> None:
     assert (request.problem(LEVEL) is None) == fits
 
 
+@pytest.mark.parametrize(("level", "size_max"), [(10, 64), (11, 256)])
+def test_bound_of_fingerprint_follows_the_level(level: int, size_max: int) -> None:
+    for size in (size_max, size_max + 1):
+        begin = c.BeginRecord(tenant="t", key="k", session="s", fingerprint=bytes(size))
+        assert (begin.out_of_bounds(level) is None) == (size == size_max)
+
+
 def test_command_and_result_tags_are_stable() -> None:
     """Written to logs: a tag that changes its meaning would change what old entries do."""
     tags = {kind.__name__: kind.__struct_config__.tag for kind in COMMANDS}

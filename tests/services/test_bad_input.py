@@ -140,7 +140,7 @@ CASES: list[tuple[str, str, dict[str, Any], grpc.StatusCode, str, str]] = [
     (D, BEGIN, {"key": ""}, INVALID, "KEY_INVALID", "key"),
     (D, BEGIN, {"key": " \t"}, INVALID, "KEY_INVALID", "key"),
     (D, BEGIN, {"key": "x" * 513}, INVALID, "KEY_INVALID", "key"),
-    (D, BEGIN, {"fingerprint": b"x" * 65}, INVALID, "FIELD_TOO_LARGE", "fingerprint"),
+    (D, BEGIN, {"fingerprint": b"x" * 257}, INVALID, "FIELD_TOO_LARGE", "fingerprint"),
     (D, BEGIN, {"retention_ms": 999}, INVALID, "VALUE_OUT_OF_RANGE", "retention_ms"),
     (D, BEGIN, {"retention_ms": 0}, INVALID, "VALUE_OUT_OF_RANGE", "retention_ms"),
     (D, BEGIN, {"wait_ms": -5}, INVALID, "VALUE_OUT_OF_RANGE", "wait_ms"),
@@ -319,7 +319,7 @@ async def test_values_at_their_limits_are_accepted(shared: Cluster) -> None:
     await acquire(stubs, session, name, capacity=10_000, priority=-100, lock_delay_ms=3_600_000, metadata=metadata)
     key = "\u2603" * 170 + "k\n"
     result = b"\x00" * 65_536
-    begun = await call(stubs, D, BEGIN, {"key": key, "session_id": session, "fingerprint": b"f" * 64})
+    begun = await call(stubs, D, BEGIN, {"key": key, "session_id": session, "fingerprint": b"f" * 256})
     assert begun.outcome == dedup_pb2.BEGIN_OUTCOME_NEW
     await call(stubs, D, COMPLETE, {"key": key, "session_id": session, "result": result})
     assert (await call(stubs, D, "GetRecord", {"key": key})).record.result == result

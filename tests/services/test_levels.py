@@ -9,7 +9,7 @@ from pathlib import Path
 import msgspec
 import pytest
 import pytest_asyncio
-from tenure.v1 import cluster_pb2, lease_pb2, session_pb2
+from tenure.v1 import cluster_pb2, dedup_pb2, lease_pb2, session_pb2
 
 from sidecar.consensus.node import Node, NodeStatus
 from sidecar.consensus.versions import VoterVersion
@@ -186,3 +186,15 @@ async def test_upgrade_names_the_cap_that_holds_it_back(voters: Voters, tmp_path
     async with running_cluster(tmp_path, feature_level_max=10) as cluster:
         await eventually(lambda: machine(cluster).level == 10)
         assert "n1 (0.11.0, held at level 10 by its feature_level_max)" in (await status(cluster)).way_back
+
+
+async def test_long_fingerprint_is_invalid_at_level_10(tmp_path: Path) -> None:
+    async with running_cluster(tmp_path, feature_level_max=10) as cluster:
+        stubs = cluster.stubs()
+        begin = dedup_pb2.BeginRecordRequest(tenant="default", key="k", session_id=await open_session(stubs))
+        begin.fingerprint = bytes(65)
+        refusal = await refused(stubs.dedup.BeginRecord(begin, timeout=DEADLINE_S))
+        assert (refusal.code, refusal.reason) == (Code.INVALID_ARGUMENT, "FIELD_TOO_LARGE")
+        assert refusal.facts["field"] == "fingerprint"
+        begin.fingerprint = bytes(64)
+        assert (await stubs.dedup.BeginRecord(begin, timeout=DEADLINE_S)).outcome == dedup_pb2.BEGIN_OUTCOME_NEW

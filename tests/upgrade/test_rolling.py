@@ -59,13 +59,21 @@ async def raise_level(nodes: Cluster, load: Load) -> None:
     """Finish the upgrade under load. Each feature of the new level adds its checks at the two comments."""
     assert {(await nodes.status(node)).feature_level.level for node in NODES} == {releases.level_of(releases.LATEST)}
     # Features of the new level, before the raise: each is rejected with NOT_ENABLED_YET, or ignored.
+    with pytest.raises(tenure.InvalidArgument, match="fingerprint has 256 bytes"):
+        await use_long_fingerprint(nodes)
 
     status, output = await command(nodes, *FINISH)
     assert status == 0, output
     await until_level(nodes, LEVEL)
 
     # Features of the new level, after the raise: each works.
+    await use_long_fingerprint(nodes)
     await load.goes_on()
+
+
+async def use_long_fingerprint(nodes: Cluster) -> None:
+    async with tenure.connect(nodes.address("n1"), timeout=STOP_S, connect_timeout=STOP_S) as client:
+        await client.begin("long-fingerprint", fingerprint=bytes(256))
 
 
 async def until_level(nodes: Cluster, level: int) -> None:

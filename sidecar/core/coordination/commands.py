@@ -14,7 +14,6 @@ from sidecar.core.kernel.field_bounds import (
     Actor,
     Bound,
     Error,
-    Fingerprint,
     Info,
     JobName,
     Key,
@@ -373,7 +372,7 @@ class BeginRecord(Command, frozen=True, tag=30):
     tenant: Tenant
     key: Key
     session: SessionId
-    fingerprint: Fingerprint = b""
+    fingerprint: Annotated[bytes, bounds.RECORD_FINGERPRINT] = b""
     owner_loss: OwnerLoss = OwnerLoss.RETRY
     retention_ms: Annotated[int, Bound(bounds.RETENTION_MIN_MS, bounds.RETENTION_MAX_MS)] = bounds.RETENTION_DEFAULT_MS
     # An optional lease whose fencing token must be current both when the attempt begins and when it completes.

@@ -125,6 +125,7 @@ ReasonText = Annotated[str, Bound(0, REASON_BYTES_MAX)]
 Error = Annotated[str, Bound(0, ERROR_BYTES_MAX)]
 Detail = Annotated[str, Bound(0, DETAIL_BYTES_MAX)]
 Fingerprint = Annotated[bytes, Bound(0, FINGERPRINT_BYTES_MAX)]
+RECORD_FINGERPRINT = Bound(0, FINGERPRINT_BYTES_MAX, later=((Feature.LONG_FINGERPRINTS, 256),))
 # The size limit of a result or checkpoint. It is enough for a conversation that fills a model's context window, and
 # still fits into one log entry.
 KEPT_BYTES_MAX = 900_000

@@ -119,6 +119,22 @@ def test_place_of_a_row_changes_no_answer(seed, tmp_path, monkeypatch):
         assert repeats > 20 and on_disk.machine.sealed.written > 20
 
 
+def test_long_fingerprint_returns_whole_from_disk(tmp_path):
+    with closing(SqliteDatabases(tmp_path)) as databases:
+        database = databases.create()
+        database.complete(0)
+        node = Replica(11, database)
+        about = {"tenant": "t", "key": "k", "session": node.session}
+        node.apply(0, c.BeginRecord(**about, fingerprint=bytes(256)))
+        node.apply(0, c.CompleteRecord(**about, attempt=1))
+        node.write(1)
+        node.save()
+        node.restart()
+        assert node.machine.sealed.written == 1
+        assert node.apply(0, c.BeginRecord(**about, fingerprint=bytes(256))).outcome is BeginOutcome.COMPLETED
+        assert node.apply(0, c.BeginRecord(**about, fingerprint=bytes(255) + b"x")).reason is Reason.RECORD_MISMATCH
+
+
 def test_key_that_was_not_fetched_stops_the_apply():
     world = Keys(11)
     world.store("charge")

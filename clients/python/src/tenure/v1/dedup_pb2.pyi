@@ -383,7 +383,9 @@ class BeginRecordRequest(_message.Message):
     See requirements 4 and 5 in docs/reference/protocol.md.
     """
     fingerprint: _builtins.bytes
-    """Up to 64 opaque bytes. The call is rejected if the record already has a different fingerprint."""
+    """Up to 256 opaque bytes, or 64 below feature level 11. The call is rejected if the record already has a different
+    fingerprint.
+    """
     owner_loss: Global___OwnerLossPolicy.ValueType
     retention_ms: _builtins.int
     """The time to keep the record after its outcome is known, from 1,000 to 7,776,000,000 ms (90 days). Defaults to 30

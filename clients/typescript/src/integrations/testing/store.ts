@@ -30,7 +30,7 @@ interface Progress {
 }
 
 /** The feature level whose rules the test doubles follow. */
-export const FEATURE_LEVEL = 10;
+export const FEATURE_LEVEL = 11;
 const FULL_RESPONSE_BYTES = 256 * 1024;
 
 const OUTCOMES: Partial<Record<RecordState, BeginOutcome>> = {

@@ -98,7 +98,7 @@ class FakeRecords(FakeLeases):
 
     def _begin_record(self, session: Session, number: int, request: dedup_pb2.BeginRecordRequest) -> Any:
         check_key(request.key)
-        check_sizes(request, fingerprint=64, name=128, detail=256)
+        check_sizes(request, fingerprint=256, name=128, detail=256)
         check_sizes(request.placement, "placement.", key_definition=64, inside=1_024, stands_for=512)
         check_sizes(request.placement, "placement.", arguments=128, inputs=2_048)
         if request.HasField("retention_ms"):

@@ -340,7 +340,8 @@ export type BeginRecordRequest = Message<"tenure.v1.BeginRecordRequest"> & {
   requestId: string;
 
   /**
-   * Up to 64 opaque bytes. The call is rejected if the record already has a different fingerprint.
+   * Up to 256 opaque bytes, or 64 below feature level 11. The call is rejected if the record already has a different
+   * fingerprint.
    *
    * @generated from field: bytes fingerprint = 5;
    */
