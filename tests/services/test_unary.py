@@ -483,6 +483,7 @@ async def test_idempotency_key_completes_once(shared: Cluster) -> None:
     assert other.outcome == dedup_pb2.BEGIN_OUTCOME_IN_PROGRESS
     mismatch = await refused(begin(stubs, two, "once", fingerprint=b"g"))
     assert (mismatch.code, mismatch.reason) == (Code.FAILED_PRECONDITION, "RECORD_MISMATCH")
+    assert "the key 'once' and another payload" in mismatch.message
     assert not (await complete(stubs, one, "once")).already_completed
     assert (await complete(stubs, one, "once")).already_completed
     late = await refused(complete(stubs, one, "once", result=b"else"))

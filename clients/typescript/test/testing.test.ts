@@ -203,14 +203,20 @@ test("the occurrences of fakeJobs share effects with job scope", async (t) => {
   assert.deepEqual(results, [1, 1, 2]);
 });
 
-test("a repeated trigger of fakeJobs may reorder its payload", async (t) => {
+test("a repeated trigger of fakeJobs may respell its payload", async (t) => {
   const agent = new Agent("reporter");
   t.after(() => agent.close());
   using _jobs = fakeJobs(agent, { report: () => {} });
   const trigger = (payload: string) => agent.triggerJob("report", { key: "a", payload: Buffer.from(payload) });
   await agent.waitForResult(await trigger('{"a":1,"b":2}'));
   assert.equal((await trigger('{"b": 2, "a": 1}')).repeated, true);
-  await assert.rejects(trigger('{"a":2,"b":1}'), /another payload/);
+  assert.equal((await trigger('{"a":1.0,"b":0.20e1}')).repeated, true);
+  for (const a of ["2", "1.00000000000000000001", "10", '"1e0"', "true"]) {
+    await assert.rejects(trigger(`{"a":${a},"b":2}`), /job report .* key 'a' and another payload.* use a new key/);
+  }
+  const triggerBare = (payload: string) => agent.triggerJob("report", { key: "b", payload: Buffer.from(payload) });
+  await agent.waitForResult(await triggerBare("100"));
+  assert.equal((await triggerBare("1E+2")).repeated, true);
 });
 
 test("bad arguments name their remedy", async () => {

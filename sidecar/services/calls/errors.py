@@ -279,6 +279,15 @@ def session_gone(session: str, **facts: object) -> ApiError:
     return rejection(Reason.SESSION_NOT_FOUND, message, session_id=session, **facts)
 
 
+def key_reused(start: str, key: str, **facts: object) -> ApiError:
+    """Build the error for a key that is known with another payload. The core's own text names no key."""
+    message = (
+        f"{start} with the key {key!r} and another payload, so nothing was started. "
+        "If this is new work, use a new key. If it is the same work, send the same payload as the first time"
+    )
+    return rejection(Reason.RECORD_MISMATCH, message, key=key, **facts)
+
+
 def is_final(reason: str) -> bool:
     """Return whether an error covers every try of its request id, because it is cached or all are invalid alike."""
     row = dict(table())[reason]

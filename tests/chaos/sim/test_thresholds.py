@@ -25,6 +25,7 @@ NOT_DRAWN = {
     "a bound on one request, which the services check too": """
         kernel.field_bounds.* jobs.specification.* jobs.trigger_payloads.DEPTH_MAX *.windows.OFFSETS_MAX
         *.costs.AMOUNT_MAX *.costs.CAUSES_MAX *.costs.CAUSE_BYTES_MAX *.receivers.ROUTING_KEY_LENGTH
+        jobs.trigger_payloads.EXPONENT_LENGTH_MAX
     """,
     "a unit, a marker or a part of a format": """
         *.windows.HOUR_MS *.windows.DAY_MS *.shared_limits.MINUTE_MS *.shared_limits.WHOLE *.costs.MICROS

@@ -251,7 +251,7 @@ async def test_repeated_key_shows_first_occurrence(run: Run, address: str) -> No
         first, second = await both
     assert parsed(first)["sequence"] == parsed(second)["sequence"]
     assert {parsed(first)["repeated"], parsed(second)["repeated"]} == {False, True}
-    refused(await asyncio.to_thread(run, *trigger, "--payload", "other"), 1, "another payload")
+    refused(await asyncio.to_thread(run, *trigger, "--payload", "other"), 1, "key 'order 7' and another payload")
 
 
 async def test_run_of_lost_holder_is_held_for_review(run: Run, address: str) -> None:

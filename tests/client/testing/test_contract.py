@@ -45,6 +45,20 @@ async def test_repeated_key_may_reorder_its_payload(client: tenure.Client, name:
         await client.trigger_job(name, key="a", payload='{"a":true,"b":2}')
 
 
+@pytest.mark.parametrize("form", ["{}", '[{}, "1.0"]'])
+async def test_repeated_key_may_respell_numbers(client: tenure.Client, name: str, form: str) -> None:
+    await client.apply_job(name, **JOB)
+    await client.trigger_job(name, key="a", payload=form.format("150"))
+    for same in ("150.00", "1.5E+2"):
+        assert (await client.trigger_job(name, key="a", payload=form.format(same))).repeated
+    for other in ("150.00000000000000000000000000000001", "15", '"150"', "15e999999999999999999999"):
+        with pytest.raises(tenure.RecordMismatch) as caught:
+            await client.trigger_job(name, key="a", payload=form.format(other))
+        assert f"job {name} was already triggered with the key 'a' and another payload" in str(caught.value)
+        assert "use a new key" in str(caught.value)
+        assert caught.value.facts == {"job": name, "key": "a"}
+
+
 async def test_repeated_key_starts_one_occurrence(
     address: str, client: tenure.Client, other: tenure.Client, name: str
 ) -> None:

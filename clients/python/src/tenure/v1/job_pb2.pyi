@@ -2974,7 +2974,8 @@ class TriggerJobOnceRequest(_message.Message):
     request_id: _builtins.str
     payload: _builtins.bytes
     """A repeat must have the same bytes, or it fails with RECORD_MISMATCH. Defaults to the job's current payload. A JSON
-    object or array may differ in its spacing and in the order of its keys.
+    object or array may differ in its spacing and in the order of its keys. From feature level 11, JSON numbers are
+    compared by their exact value, so 1 equals 1.0.
     """
     despite_pause: _builtins.bool
     traceparent: _builtins.str

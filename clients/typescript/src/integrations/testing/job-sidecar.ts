@@ -3,7 +3,6 @@
 import { setTimeout as sleep } from "node:timers/promises";
 import { isDeepStrictEqual } from "node:util";
 import { create, type DescMethod, equals } from "@bufbuild/protobuf";
-import { readJson } from "../../base/codec/json.js";
 import { InvalidArgument, NotFound, RecordMismatch, TenureError } from "../../base/errors.js";
 import type { DecideApprovalRequest } from "../../base/generated/tenure/v1/approval_pb.js";
 import type { SetBudgetRequest } from "../../base/generated/tenure/v1/budget_pb.js";
@@ -33,11 +32,24 @@ const FIXED = ["retry", "timeoutMs", "interruptGraceMs", "maxCostMicros", "maxTo
 
 const isRunning = ({ occurrence }: Triggered) => occurrence.state === RUNNING;
 
-/** Returns a form that ignores the spacing and the order of keys in a JSON object or array. */
+const STRING_OR_NUMBER = /"(?:[^"\\]|\\.)*"|(-?)(\d+)(?:\.(\d+))?(?:[eE]([-+]?\d+))?/g;
+
+/** Returns a JSON string that has a number's exact value, such as "15e-1" for 1.50, and that no other string equals. */
+function quoteExactly(token: string, sign = "", whole = "", fraction = "", exponent = "0"): string {
+  if (!whole) return `"text ${token.slice(1)}`;
+  const digits = (whole + fraction).replace(/^0+/, "");
+  const significant = digits.replace(/(?<!0)0+$/, "");
+  const power = BigInt(exponent) + BigInt(digits.length - significant.length - fraction.length);
+  return significant ? `"${sign}${significant}e${power}"` : '"0"';
+}
+
+/** Returns a form that ignores the spacing, the order of keys and the spelling of numbers in JSON. */
 function comparable(payload?: Uint8Array): unknown {
   try {
-    const value = readJson(new TextDecoder("utf-8", { fatal: true }).decode(payload));
-    return value && typeof value === "object" ? value : payload;
+    const text = new TextDecoder("utf-8", { fatal: true }).decode(payload);
+    const value = JSON.parse(text);
+    const isParsed = value !== null && ["object", "number"].includes(typeof value);
+    return isParsed ? JSON.parse(text.replace(STRING_OR_NUMBER, quoteExactly)) : payload;
   } catch {
     return payload;
   }
@@ -176,9 +188,10 @@ export class JobSidecar {
     }
     const first = this.#occurrencesOf(name).find((each) => each.trigger.key === key);
     if (first && !isDeepStrictEqual(comparable(first.trigger.payload), comparable(payload))) {
-      throw new RecordMismatch(`job ${name} was triggered with this key and another payload`, {
-        reason: "RECORD_MISMATCH",
-      });
+      const message =
+        `job ${name} was already triggered with the key '${key}' and another payload, so nothing was started. ` +
+        "If this is new work, use a new key. If it is the same work, send the same payload as the first time";
+      throw new RecordMismatch(message, { reason: "RECORD_MISMATCH", facts: { key, job: name } });
     }
     return first ? { occurrence: first.occurrence, repeated: true } : this.triggerJob({ name, key, payload });
   }

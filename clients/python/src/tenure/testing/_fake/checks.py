@@ -59,6 +59,14 @@ def check_range(value: int, field: str, minimum: int, maximum: int) -> None:
         raise invalid_error(field, value, f"{minimum} to {maximum}", "VALUE_OUT_OF_RANGE")
 
 
+def key_reused(start: str, key: str, **facts: str) -> Rejected:
+    message = (
+        f"{start} with the key {key!r} and another payload, so nothing was started. "
+        "If this is new work, use a new key. If it is the same work, send the same payload as the first time"
+    )
+    return conflict("RECORD_MISMATCH", message, key=key, **facts)
+
+
 def check_sizes(request: Any, prefix: str = "", /, **maximums: int) -> None:
     """Check the size of each named field in bytes. ``prefix`` is the path of ``request`` in errors."""
     for name, maximum in maximums.items():

@@ -12,6 +12,7 @@ import json
 import logging
 from contextlib import suppress
 from dataclasses import dataclass
+from decimal import Decimal, InvalidOperation
 from pathlib import Path
 from typing import Any
 
@@ -24,6 +25,7 @@ from tenure.testing._fake.checks import (
     check_sizes,
     conflict,
     invalid_error,
+    key_reused,
     not_found,
     unsupported_error,
 )
@@ -342,7 +344,7 @@ class FakeJobs(FakeRuns):
             self._keys[key] = (payload, self._trigger(request.tenant, request))
         first_payload, occurrence = self._keys[key]
         if _comparable(payload) != _comparable(first_payload):
-            raise conflict("RECORD_MISMATCH", f"job {request.name} was triggered with this key and another payload")
+            raise key_reused(f"job {request.name} was already triggered", request.key, job=request.name)
         return job_pb2.TriggerJobOnceResponse(occurrence=self._describe_occurrence(occurrence), repeated=repeated)
 
     async def _call_get_occurrence(self, request: job_pb2.GetOccurrenceRequest, context: Any) -> Any:
@@ -529,11 +531,14 @@ def _not_retryable(cause: str, message: str) -> Exception:
 
 
 def _comparable(payload: bytes | None) -> object:
-    """Return a form that ignores the spacing and the order of keys in a JSON object or array."""
-    with suppress(ValueError, RecursionError):
-        # Numbers become bytes, so that they keep their spelling and still differ from strings.
-        value = json.loads((payload or b"").decode(), parse_int=str.encode, parse_float=str.encode)
-        if isinstance(value, dict | list):
+    """Return a form that ignores the spacing, the order of keys and the spelling of numbers in JSON."""
+
+    def parse_number(text: str) -> tuple[Decimal]:
+        return (Decimal(text),)  # A bare 1 would equal True.
+
+    with suppress(ValueError, RecursionError, InvalidOperation):
+        value = json.loads((payload or b"").decode(), parse_int=parse_number, parse_float=parse_number)
+        if isinstance(value, dict | list | tuple):
             return value
     return payload
 

@@ -12,7 +12,7 @@ from collections.abc import Callable
 from typing import Any
 
 from tenure._durable.facts import Question, question_of
-from tenure.testing._fake.checks import DAY_MS, conflict, not_found
+from tenure.testing._fake.checks import DAY_MS, conflict, key_reused, not_found
 from tenure.testing._fake.job_scope import JobScope, Standing
 from tenure.v1 import dedup_pb2, job_pb2
 from tenure.v1.dedup_pb2 import (
@@ -73,7 +73,7 @@ class Store:
         """Start a record's next attempt, or return the state that prevents it. ``run`` makes the record an effect."""
         record = self.find(request.key)
         if record is not None and record.fingerprint != request.fingerprint:
-            raise conflict("RECORD_MISMATCH", "the key was already used with a different payload")
+            raise key_reused("work was already begun", request.key)
         if run is not None and request.placement.job_scope:
             # A deploy may have added job scope, which then also applies to the effect's existing records.
             for each in filter(None, (record, *self.scope.list_records(run, request.key))):

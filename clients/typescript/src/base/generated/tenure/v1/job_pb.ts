@@ -2919,7 +2919,8 @@ export type TriggerJobOnceRequest = Message<"tenure.v1.TriggerJobOnceRequest"> &
 
   /**
    * A repeat must have the same bytes, or it fails with RECORD_MISMATCH. Defaults to the job's current payload. A JSON
-   * object or array may differ in its spacing and in the order of its keys.
+   * object or array may differ in its spacing and in the order of its keys. From feature level 11, JSON numbers are
+   * compared by their exact value, so 1 equals 1.0.
    *
    * @generated from field: optional bytes payload = 6;
    */
