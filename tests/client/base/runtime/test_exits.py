@@ -71,6 +71,63 @@ def test_exit_in_task_fails_the_run(run_loop, way, code):
     assert f"called sys.exit({code})" in ended.error
 
 
+def awaiting_factory(loop, coroutine, **options):
+    """Run the coroutine inside another one, as Sentry's AsyncioIntegration does."""
+
+    async def traced():
+        return await coroutine
+
+    return asyncio.Task(traced(), loop=loop, **options)
+
+
+def delegating_factory(loop, coroutine, **options):
+    class Traced:
+        def __await__(self):
+            return (yield from coroutine.__await__())
+
+    return awaiting_factory(loop, Traced(), **options)
+
+
+EAGER = getattr(asyncio, "eager_task_factory", None)
+NEEDS_EAGER = pytest.mark.skipif(EAGER is None, reason="eager tasks need Python 3.12")
+
+
+@pytest.mark.parametrize("way", ["create_task", "cleanup", "anyio group"])
+@pytest.mark.parametrize(
+    ("run_loop", "factory"),
+    [
+        (asyncio.run, awaiting_factory),
+        (asyncio.run, delegating_factory),
+        (uvloop.run, awaiting_factory),
+        pytest.param(asyncio.run, EAGER, marks=NEEDS_EAGER),
+    ],
+)
+def test_exit_under_task_factory_fails_the_run(run_loop, way, factory):
+    async def handler(run):
+        asyncio.get_running_loop().set_task_factory(factory)
+        assert await asyncio.create_task(asyncio.sleep(0, "result")) == "result"
+        await WAYS[way](0)
+
+    ended = run_loop(tenure.testing.run(handler))
+    assert ended.state == "retrying"
+    assert "called sys.exit(0)" in ended.error
+
+
+@NEEDS_EAGER
+async def test_anyio_still_starts_no_task_eagerly():
+    started = []
+
+    async def start():
+        started.append(True)
+
+    guard_tasks(lambda error: None)
+    asyncio.get_running_loop().set_task_factory(EAGER)
+    async with anyio.create_task_group() as group:
+        group.start_soon(start)
+        assert not started
+    assert started
+
+
 @pytest.mark.parametrize(("way", "state"), [(script, "succeeded"), (in_task_group, "retrying")])
 def test_only_main_task_exits_for_a_plain_handler(way, state):
     assert tenure.testing.run(lambda run: asyncio.run(way(0))).state == state

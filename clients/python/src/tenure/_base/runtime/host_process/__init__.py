@@ -17,7 +17,8 @@ serves a tested guarantee, and ``TENURE_DISABLE_PATCHES`` turns it off by name (
   inherited gRPC objects from being finalized.
 * ``exit``: exits the process when a signal requested a shutdown and the shutdown has run out of time. For work in a
   daemon thread, it uses threading's private exit hook, to shut down before the standard executors close.
-  It wraps ``create_task`` of asyncio and uvloop, so that ``sys.exit`` in a handler's task ends only its run or term.
+  It wraps ``create_task`` and ``get_task_factory`` of asyncio and uvloop, so that ``sys.exit`` in a handler's task
+  ends only its run or term.
 
 One technique cannot be turned off. requests.py wraps the methods of HTTP libraries that send a request, to learn
 whether a reservation was billed, and whether an effect may have happened. For effects, it also wraps ``mail``,

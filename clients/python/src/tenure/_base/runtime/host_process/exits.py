@@ -2,7 +2,8 @@
 
 asyncio raises a task's SystemExit out of its event loop, which the other runs share. So ``create_task`` is wrapped, and
 gives the tasks of a handler a coroutine that raises an ordinary error instead. A task factory would not do, because
-the application can replace it, and a plain handler can start event loops of its own.
+the application can replace it, and a plain handler can start event loops of its own. ``get_task_factory`` is wrapped
+too, because anyio bypasses ``create_task`` under an eager factory, and calls that factory's task class itself.
 """
 
 from __future__ import annotations
@@ -14,8 +15,8 @@ import signal
 import sys
 import threading
 import traceback
-from collections.abc import Callable, Coroutine, Generator
-from contextvars import ContextVar
+from collections.abc import Callable, Coroutine
+from contextvars import Context, ContextVar
 from typing import Any, NamedTuple
 
 from tenure._base.runtime.host_process.techniques import enabled
@@ -44,6 +45,7 @@ def guard_tasks(on_exit: Callable[[RuntimeError], object]) -> None:
         with _wrapping:
             if loop_class not in _wrapped:
                 _wrap_create_task(loop_class)
+                _wrap_get_task_factory(loop_class)
                 _wrapped.add(loop_class)
 
 
@@ -75,14 +77,40 @@ def _wrap_create_task(loop_class: Any) -> None:
 
     @functools.wraps(original)
     def create_task(self: asyncio.AbstractEventLoop, coro: Any, **options: Any) -> Any:
-        context = options.get("context")
-        guard = _guard.get() if context is None else context.get(_guard)
-        # The exit of a loop's main task reaches the plain handler that runs the loop, as its own.
-        if guard is not None and self.is_running() and asyncio.iscoroutine(coro):
-            coro = GuardedCoroutine(coro, guard)
-        return original(self, coro, **options)
+        return original(self, _add_guard(coro, self, options.get("context")), **options)
 
     loop_class.create_task = create_task
+
+
+def _wrap_get_task_factory(loop_class: Any) -> None:
+    if sys.version_info < (3, 12):
+        return
+    original = loop_class.get_task_factory
+
+    @functools.wraps(original)
+    def get_task_factory(self: asyncio.AbstractEventLoop) -> Any:
+        factory = original(self)
+        if _guard.get() is None or getattr(factory, "__code__", None) is not asyncio.eager_task_factory.__code__:
+            return factory
+        task_class = factory.__closure__[0].cell_contents
+        if getattr(task_class, "func", None) is _make_guarded_task:  # The handler has restored a saved factory.
+            return factory
+        return asyncio.create_eager_task_factory(functools.partial(_make_guarded_task, task_class))
+
+    loop_class.get_task_factory = get_task_factory
+
+
+def _make_guarded_task(task_class: Any, coro: Any, *, loop: asyncio.AbstractEventLoop, **options: Any) -> Any:
+    return task_class(_add_guard(coro, loop, options.get("context")), loop=loop, **options)
+
+
+def _add_guard(coro: Any, loop: asyncio.AbstractEventLoop, context: Context | None) -> Any:
+    """Return the coroutine for a new task, with a guard if the task belongs to a run or a leader."""
+    guard = _guard.get() if context is None else context.get(_guard)
+    # The exit of a loop's main task reaches the plain handler that runs the loop, as its own.
+    if guard is not None and loop.is_running() and asyncio.iscoroutine(coro):
+        return GuardedCoroutine(coro, guard)
+    return coro
 
 
 class GuardedCoroutine(Coroutine[Any, Any, Any]):
@@ -99,9 +127,14 @@ class GuardedCoroutine(Coroutine[Any, Any, Any]):
     def __getattr__(self, name: str) -> Any:
         return getattr(self.__wrapped__, name)
 
-    def __await__(self) -> Generator[Any, Any, Any]:
-        steps: Generator[Any, Any, Any] = self.__wrapped__.__await__()
-        return steps
+    def __await__(self) -> Any:
+        # A task factory can await this in a coroutine of its own, whose steps must pass through the guard too.
+        return self
+
+    __iter__ = __await__
+
+    def __next__(self) -> Any:
+        return self.send(None)
 
     def send(self, value: Any) -> Any:
         try:
