@@ -15,7 +15,6 @@ from tenure._durable.journaled_calls import JournaledCall
 from tenure._durable.order import Order
 from tenure._durable.restoring import call_changes
 from tenure._durable.restoring.call_changes import CallChanges
-from tenure._durable.restoring.switched_fields import SwitchedFields
 from tenure._durable.unfinished_calls import UnfinishedCalls
 from tenure._models.loops.numbering import Seat
 from tenure.v1.dedup_pb2 import Record
@@ -73,7 +72,7 @@ def ignore_captured_data() -> AbstractContextManager[object]:
 
 
 def ignore_lost_changes() -> AbstractContextManager[object]:
-    return mock.patch.object(SwitchedFields, "list_lost", lambda *_: [])
+    return mock.patch.object(Inputs, "list_changes", lambda *_: [])
 
 
 def ignore_unknown_changes_of_tools() -> AbstractContextManager[object]:

@@ -33,6 +33,7 @@ _NAMES = {
     "_api.agent": "Agent LeaseOptions",
     "_api.client": "Client ConnectOptions IdempotentOptions connect",
     "_api.effects": "effect step",
+    "_inspection.class_marks": "data resource",
     "_api.jobs.approvals": "ApprovalRequest",
     "_api.jobs.budgets": "BudgetInfo",
     "_api.jobs.options": "ApprovalOptions CanaryOptions JobInfo JobOptions OccurrenceInfo",
@@ -139,6 +140,8 @@ if TYPE_CHECKING:  # Hide __getattr__ from type checkers, or they would accept a
     from tenure._base.values import RecordInfo as RecordInfo
     from tenure._base.values import RecordState as RecordState
     from tenure._base.values import TokenCheck as TokenCheck
+    from tenure._inspection.class_marks import data as data
+    from tenure._inspection.class_marks import resource as resource
     from tenure._models.metering.budgets import Reservation as Reservation
     from tenure._models.metering.limits import Limit as Limit
     from tenure._models.metering.limits import SyncLimit as SyncLimit

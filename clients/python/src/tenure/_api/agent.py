@@ -669,7 +669,7 @@ class Agent(AgentCalls):
         serialized or exceeds 900,000 bytes, the first caller still receives it, and later calls raise ResultNotKept.
         """
 
-        idempotency = wiring.idempotent.Idempotency(key, **options)
+        idempotency = wiring.idempotent.Idempotency(key, self.name, **options)
 
         async def begin(name: str, **begin_options: Any) -> BeginResult:
             return await (await self._reach()).client.begin(name, **begin_options)

@@ -622,7 +622,7 @@ class Client(JobCalls):
 
         A plain function runs in a thread, and must be awaited too.
         """
-        return _Decorator(wiring.idempotent.Idempotency(key, **options), self.begin)
+        return _Decorator(wiring.idempotent.Idempotency(key, self._state.agent_name, **options), self.begin)
 
 
 def state_of(client: Client) -> ClientState:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import functools
 import logging
+import os
 import threading
 from collections.abc import Callable
 from datetime import timedelta
@@ -91,6 +92,12 @@ class ClientState:
     @property
     def in_handler_thread(self) -> bool:
         return self._worker is not None and self._worker.handlers.in_handler_thread
+
+    @property
+    def agent_name(self) -> str:
+        """The name that the program has chosen, or "" in place of the default, which is new in every process."""
+        name: str = self.connection.options.info.agent
+        return "" if name == f"python-{os.getpid()}" else name
 
     def timeout(self, timeout: Seconds | None) -> float:
         return min(durations.resolve_timeout(timeout, self.connection.options.timeout), CALL_MAX)

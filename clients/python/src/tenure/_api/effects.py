@@ -6,6 +6,7 @@ import functools
 import inspect
 from collections.abc import Callable, Coroutine
 from contextlib import suppress
+from dataclasses import replace
 from typing import Any, Literal, TypeVar, overload
 
 from tenure._base import errors
@@ -14,11 +15,10 @@ from tenure._base.runtime.drivers import IN_LOOP, IN_THREAD, Driver, run_blockin
 from tenure._durable.approvals import Approval
 from tenure._durable.attachment import find_run
 from tenure._durable.calls import Call, call_id, current_call
-from tenure._durable.definitions import Definition, Identity, Key, Names
+from tenure._durable.definitions import Caller, Definition, Identity, Key, Names
 from tenure._durable.effects import FINGERPRINT_DIGITS, Effect, bind
 from tenure._durable.error_policy import ErrorPolicy
 from tenure._durable.idempotency import EffectOptions, check_one_write, owner_loss_of, reject_generator
-from tenure._durable.inputs import Inputs
 from tenure._durable.journal.locations import find_location
 from tenure._durable.journal.sites import Site, find_site
 from tenure._durable.journaled_calls import JournaledCall
@@ -28,7 +28,6 @@ from tenure._durable.state import RunState
 from tenure._durable.steps import Step
 from tenure._inspection.codec.results import ResultSerializer
 from tenure._inspection.databases.lazy_values import NotLoadable
-from tenure._inspection.identity.captured import list_captured
 from tenure._inspection.identity.message_ids import MessageIds
 from tenure._jobs.active_run import has_active_runs
 from tenure._jobs.threads import fail_starting_run
@@ -54,8 +53,8 @@ def step(function: Any = None, /, *, name: str | None = None, key: Key = None, v
     step. ``key`` stands for the arguments. It is the name of a parameter, several names, or a function that takes the
     arguments. ``name`` keeps the identity when you rename the function.
 
-    A stored result answers only a call with the same inputs: the arguments, the public plain data of ``self``, and
-    the attempt's variables that the function captures. With other inputs the step runs again, or is held inside an
+    A stored result answers only a call with the same inputs: the arguments, ``self`` and the variables that the
+    function captures. Each must be `data` or a `resource`. With other data the step runs again, or is held inside an
     agent loop. ``varies`` names those that may differ, such as ``"prompt"`` or ``["self.worker", "order.status"]``.
 
     The result is durable when the call returns. If the handler catches an exception and then starts an effect, later
@@ -91,11 +90,17 @@ def step(function: Any = None, /, *, name: str | None = None, key: Key = None, v
         group = f"{definition.name}/{identity.digest}/{parent_id}"  # identical calls are numbered within this group
 
         # Calls that look identical but do different work could get each other's results in a replay.
-        first_caller = run.callers.setdefault(group, identity.caller)
-        difference = first_caller.difference(identity.caller, is_step=True)
-        if difference:
-            message = f"step {definition.name!r} was not called, because {difference}"
-            raise run.reject(errors.InvalidArgument(message, facts={"field": "key"}))
+        call = Call("", definition.name, identity.detail)
+        caller = _read_inputs(run, call, identity)
+        first = run.callers.setdefault(group, caller)
+        if first is not caller:
+            # Calls of a step with the same key may share its result, so only their functions are compared.
+            compared = None if definition.has_key else call.inputs
+            if difference := first.difference(
+                caller, compared, first.list_reused(caller, compared) if compared else ()
+            ):
+                message = f"step {definition.name!r} was not called, because {difference}"
+                raise run.reject(errors.InvalidArgument(message, facts={"field": "key"}))
         numbers = (parent or run.root).numbers
 
         def key_of(number: int) -> str:
@@ -111,9 +116,8 @@ def step(function: Any = None, /, *, name: str | None = None, key: Key = None, v
         journaled.entry.bare = identity.which == []  # a step without arguments
         number = journaled.take_number(numbers, group)
         try:
-            call = Call(key_of(number) if number else first_key, definition.name, identity.detail)
+            call.key = key_of(number) if number else first_key
             call.site = site
-            call.inputs = _read_inputs(run, definition, identity)
             this_step = Step(run, call, functools.partial(ids.marking(function), *args, **kwargs))
             this_step.journaled = journaled
             return ids.resolve(await this_step.run(driver))
@@ -232,7 +236,7 @@ def effect(
         call.key_for = (lambda other: run.key(f"{other}/{which}")) if definition.has_key else None
         call.arguments = definition.digest_arguments(args, kwargs)
         call.site = site
-        call.inputs = _read_inputs(run, definition, identity)
+        caller = _read_inputs(run, call, identity)
         call.has_job_scope = scope == "job"
         if (call.name, identity.digest) in run.mutated:
             raise _changed_arguments(run, call, "an earlier call has changed them to these, so it may be the same call")
@@ -248,7 +252,7 @@ def effect(
         may_have_decision = approval or run.decisions
         options = load_options()
         bound = bind(ids.marking(function), args, kwargs)
-        this_effect = Effect(run, call, identity.caller, options, bound, lookup, request if may_have_decision else None)
+        this_effect = Effect(run, call, caller, options, bound, lookup, request if may_have_decision else None)
         this_effect.arguments = functools.partial(function, *args, **kwargs)
         try:
             return ids.resolve(await this_effect.run(driver, check_arguments_unchanged))
@@ -307,7 +311,7 @@ def _wrap(function: Callable[..., Any], declared: Definition, perform: Perform) 
     # This mark tells the framework adapters that a tool is already a step or an effect, and needs no further wrapper.
     # `functools.wraps` passes the mark on to outer decorators.
     for each in (call_sync, call_async):
-        vars(each).update(__tenure__=True, __varies__=declared.varies)
+        vars(each).update(__tenure__=True, __varies__=declared.varies, __frozen__=declared.frozen)
     # An async function may hide behind a decorator, or be the ``__call__`` of an object.
     forms = (function, inspect.unwrap(function), getattr(function, "__call__", None))  # noqa: B004
     is_async = any(map(inspect.iscoroutinefunction, forms))
@@ -326,14 +330,13 @@ def _identify(run: RunState, definition: Definition, args: tuple[Any, ...], kwar
         raise run.reject(errors.UnsupportedType(message, facts={"field": "key"})) from None
 
 
-def _read_inputs(run: RunState, definition: Definition, identity: Identity) -> Inputs | None:
-    # Each customer may have an agent with its own tools, which is older than the run.
-    may_capture = definition.is_of_run or getattr(current_call.get(), "is_tool", False)
-    captured = list_captured(definition.function) if may_capture else {}
-    if not (captured or identity.arguments.values or definition.varies) and identity.instance is None:
-        return None
-    reducer = run.make_reducer()
-    return Inputs(reducer, definition.function, identity.instance, captured, identity.arguments, definition.varies)
+def _read_inputs(run: RunState, call: Call, identity: Identity) -> Caller:
+    """Give a call its inputs, unless its identity is all that it depends on."""
+    sources = identity.sources
+    if not (sources.captured or sources.arguments) and sources.instance is None:
+        return identity.caller
+    call.inputs = run.read_inputs(call, sources, identity.older)
+    return replace(identity.caller, digests=call.inputs.digests)
 
 
 def _digest_now(

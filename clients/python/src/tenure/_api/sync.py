@@ -452,7 +452,7 @@ class SyncClient:
         self, *, key: Callable[..., str], **options: Unpack[IdempotentOptions]
     ) -> Callable[[Callable[P, T]], Callable[P, T]]:
         """See `Agent.idempotent`."""
-        idempotency = wiring.idempotent.Idempotency(key, **options)
+        idempotency = wiring.idempotent.Idempotency(key, self._state.agent_name, **options)
 
         def decorate(function: Callable[P, T]) -> Callable[P, T]:
             _reject_async(function)

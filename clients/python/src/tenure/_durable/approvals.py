@@ -25,10 +25,11 @@ from tenure._base.runtime.drivers import Driver
 from tenure._durable import decisions
 from tenure._durable.calls import Call
 from tenure._durable.decisions import Action
+from tenure._durable.inputs import is_within
 from tenure._durable.state import RunState
-from tenure._inspection.identity.arguments import digest, exactly
-from tenure._inspection.identity.instances import plain_data, public_attributes
-from tenure._inspection.identity.older_approvals import released_action_key
+from tenure._inspection.identity.arguments import can_digest, digest, exactly
+from tenure._inspection.identity.input_values import Reader, digest_copy, has_objects, show_copy
+from tenure._inspection.identity.older_approvals import KEY_PART_DIGITS, list_released_keys, released_action_key
 from tenure.v1 import job_pb2
 
 # The limits of one report. A later attempt files the requests beyond them.
@@ -36,8 +37,6 @@ REQUESTS_MAX = 1_000
 REQUEST_BYTES_MAX = 800_000
 # An attribute that differs in every attempt would ask forever. The call fails after this many decisions.
 CHANGES_OF_SELF_MAX = 3
-# A method's key has two parts of this length. Only the second depends on the values of ``self``.
-KEY_PART_DIGITS = 32
 
 
 class _Subject(NamedTuple):
@@ -117,25 +116,51 @@ class Approval:
         return bool(answer)
 
     def _find_subject(self) -> _Subject:
-        """Return the call's approval key, the arguments to show, and the verdict about them, if any."""
+        """Return the call's approval key, the inputs to show as they are now, and the verdict about them, if any."""
+        effect = self._call.key
+        named, instance = self._arguments()
+        further, whole = self._read_inputs(named)
+        plain = {name: each for name, each in named.items() if name not in further}
+        if whole:
+            # Only the second part depends on more than plain arguments (`_check_self_is_stable`).
+            key = f"{digest([effect, plain])[:KEY_PART_DIGITS]}.{whole[1:KEY_PART_DIGITS]}"
+        else:
+            key = digest([effect, named])
+        verdict = self._state.decisions.get(key)
+        if verdict is None and whole and plain.keys() == named.keys():
+            verdict = self._find_older_verdict(named, instance)
+        return _Subject(key, further | plain, verdict)
+
+    def _read_inputs(self, named: Mapping[str, object]) -> tuple[dict[str, object], str]:
+        """Return the inputs other than plain arguments, and a digest of all, if there are any such inputs."""
+        if self._call.inputs is None:
+            return {}, ""
+        sources = self._call.inputs.sources
+        # An approval covers the exact arguments, whatever may differ once the effect has happened.
+        varies = [name for name in sources.varies if not is_within(name, named)]
+        reader = Reader(varies, self._call.inputs.is_restored)
+        copy = reader.read_inputs(sources.read())
+        further = {name: each for name, each in copy.items() if name not in named or not can_digest(named[name])}
+        if not further and not has_objects(copy):
+            return {}, ""
+        columns = {name: each if each[1:] else each[0] for name, each in reader.columns.items()}
+        shown = {name: show_copy(each) for name, each in (further | columns).items()}
+        shown = {name: each for name, each in shown.items() if name in named or each not in (None, {})}
+        return shown, digest_copy([copy, columns])
+
+    def _find_older_verdict(self, named: Mapping[str, object], instance: object) -> job_pb2.ActionDecision | None:
+        """Return the verdict about a request for this call that an older release has made under another key."""
         effect = self._call.key
         verdicts = self._state.decisions
-        named, instance = self._arguments()
-        self_data = plain_data(public_attributes(instance))
-        shown: dict[str, object] = {"self": self_data} if self_data else {}
-        # Captured variables and the fields of inner objects count like those of ``self``.
-        inputs = self._call.inputs
-        further = inputs.describe_further([*named, *(f"self.{each}" for each in self_data)]) if inputs else {}
-        key = _make_key(effect, named, self_data | further)
-        verdict = verdicts.get(key)
-        if verdict is None and further:  # Release 0.9.0 has asked without them.
-            verdict = verdicts.get(_make_key(effect, named, self_data))
-        # An older release may have asked for the same call of a method under another key.
-        if verdict is None and instance is not None:
-            older_verdict = verdicts.get(released_action_key(effect, named, instance))
-            if older_verdict is not None and not older_verdict.effect:  # Only older releases omit ``effect``.
-                verdict = older_verdict
-        return _Subject(key, {**shown, **further, **named}, verdict)
+        if instance is not None:
+            verdict = verdicts.get(released_action_key(effect, named, instance))
+            if verdict is not None and not verdict.effect:  # Only release 0.4.0 omits ``effect``.
+                return verdict
+        if not any(each.effect in (effect, "") and "." not in each.key for each in verdicts.values()):
+            return None
+        assert self._call.inputs is not None
+        further = self._call.inputs.older.read((), hides_clocks=True)
+        return next(filter(None, map(verdicts.get, list_released_keys(effect, named, instance, further))), None)
 
     def _check_self_is_stable(self, key: str) -> None:
         """Raise if people keep deciding this call, and each verdict is voided by new values of ``self``."""
@@ -144,9 +169,8 @@ class Approval:
         count = sum(each.key.startswith(call_part) for each in answers)
         if count >= CHANGES_OF_SELF_MAX:
             message = (
-                f"{self._call.name} was decided {count} times, but the public attributes of its object differ again. "
-                "Start the name of a counter or a time with an underscore. Compute any other changing value in a "
-                "step, and pass it as an argument"
+                f"{self._call.name} was decided {count} times, but its object or its variables differ again. Name a "
+                "counter or a time in varies=. Compute any other changing value in a step, and pass it as an argument"
             )
             raise self._state.reject(errors.InvalidArgument(message))
 
@@ -182,15 +206,6 @@ class Approval:
                     "Put its request or command into an effect or a step of its own"
                 )
                 raise self._state.reject(errors.InvalidArgument(message))
-
-
-def _make_key(effect: str, named: Mapping[str, object], self_data: Mapping[str, object]) -> str:
-    key = digest([effect, named])
-    if not self_data:
-        return key
-    # Only the second part depends on the values of ``self``. `_check_self_is_stable` uses the first part to find the
-    # verdicts about the same call with other values.
-    return digest([key, sorted(self_data)])[:KEY_PART_DIGITS] + digest(self_data)[:KEY_PART_DIGITS]
 
 
 def _rejection(call: Call, verdict: job_pb2.ActionDecision) -> errors.ApprovalRejected:

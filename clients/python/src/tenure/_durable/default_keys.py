@@ -7,7 +7,7 @@ from weakref import WeakKeyDictionary
 
 from tenure._base import errors
 from tenure._durable.attachment import attach
-from tenure._durable.inputs import Arguments, Inputs
+from tenure._durable.inputs import Inputs, Sources
 from tenure._inspection.identity.captured import find_instance, list_captured
 from tenure._jobs import views
 
@@ -20,7 +20,7 @@ def check_same_work(right: Any, key: str, store: object, work: object, write: ob
     if key or not hasattr(right, "idempotency_key"):
         return
     run = attach(views.state_of(right))
-    inputs = Inputs(run.make_reducer(), write, find_instance(write), list_captured(write), Arguments({"work": work}))
+    inputs = Inputs(Sources({"work": work}, find_instance(write), list_captured(write)))
     if inputs.list_other(_first_calls.setdefault(run, {}).setdefault((store, right.idempotency_key), inputs.digests)):
         message = "two different calls of this run have no key=, so only one has taken effect. Give the second a key="
         raise run.reject(errors.InvalidArgument(message, facts={"field": "key"}))

@@ -11,15 +11,16 @@ from typing import Any, ParamSpec, TypeVar, cast
 
 from tenure._base import errors
 from tenure._base.durations import Seconds
-from tenure._base.fingerprint import fingerprint, fingerprint_call, incomparable, register_definition
+from tenure._base.notices import warn_once
 from tenure._base.runtime.drivers import IN_LOOP, IN_THREAD, Driver, run_blocking
 from tenure._base.serialization import JsonSerializer, Serializer
+from tenure._durable.call_fingerprints import Callee, CallFingerprint
 from tenure._durable.calls import Call, current_call, idempotent_call
 from tenure._durable.error_policy import ErrorPolicy
 from tenure._durable.idempotency import EffectOptions, check_one_write, perform, reject_generator
+from tenure._durable.inputs import Inputs, Sources
 from tenure._inspection.codec.results import ResultSerializer
-from tenure._inspection.identity.arguments import digest
-from tenure._inspection.identity.instances import naming_attributes
+from tenure._inspection.identity.captured import find_instance
 from tenure._jobs.active_run import ActiveRun
 from tenure._jobs.views import find_run
 from tenure._session.records.dedup import (
@@ -36,23 +37,8 @@ from tenure._session.records.dedup import (
 P = ParamSpec("P")
 T = TypeVar("T")
 
-_PASS_PAYLOAD = "pass payload=lambda ...: to select the arguments to compare"
-
-
-class _Callee:
-    """An idempotent function, with the name and the definition that tell it apart from others."""
-
-    def __init__(self, function: Callable[..., Any]) -> None:
-        self.function = function
-        inner = inspect.unwrap(function.func if isinstance(function, functools.partial) else function)
-        path = getattr(inner, "__qualname__", type(inner).__qualname__).rpartition("<locals>.")[2]
-        # Python's ``send_mail`` may share a key with TypeScript's ``sendMail``.
-        self.name = path.rpartition(".")[2].replace("_", "").lower()
-        if self.name == "<lambda>":
-            code = inner.__code__
-            self.name = ""
-            path = repr((code.co_code, code.co_names, [each for each in code.co_consts if isinstance(each, str)]))
-        self.definition = register_definition(f"{getattr(inner, '__module__', '')} {path}")
+NAMES_MAX = 12  # Each takes seven bytes in every key's record.
+_PASS_PAYLOAD = "pass payload= a function that returns the data to compare"
 
 
 class Idempotency:
@@ -61,6 +47,7 @@ class Idempotency:
     def __init__(
         self,
         key: Callable[..., str],
+        agent: str,
         *,
         payload: Callable[..., object] | None = None,
         retention_ms: int | timedelta | None = None,
@@ -77,6 +64,7 @@ class Idempotency:
         may_repeat = on_owner_loss == "retry"
         _check_own_rules(classify, other_errors, may_repeat=may_repeat)
         self._key = key
+        self._agent = agent
         self._payload = payload
         self._serializer = None if type(serializer) is JsonSerializer else serializer
         self._owner_loss = "unknown" if on_owner_loss is None else on_owner_loss
@@ -100,7 +88,7 @@ class Idempotency:
     ) -> Callable[P, Coroutine[Any, Any, Any]]:
         """Wrap ``function`` in a coroutine function that takes effect once per key."""
         options = self._adapt_to(function)
-        callee = _Callee(function)
+        callee = Callee(function, self._agent, is_stated=self._payload is not None)
 
         @functools.wraps(function)
         async def once(*args: P.args, **kwargs: P.kwargs) -> Any:
@@ -109,14 +97,15 @@ class Idempotency:
                 begun = await begin(key, fingerprint=hashed, **self._begin_options)
             if not isinstance(begun, Attempt):
                 return options.replay(begun)
-            return await self._perform(IN_LOOP, options, begun, functools.partial(function, *args, **kwargs))
+            with _warning_of_changes(callee, hashed.inputs):
+                return await self._perform(IN_LOOP, options, begun, functools.partial(function, *args, **kwargs))
 
         return once
 
     def decorate_sync(self, begin: Callable[..., SyncBeginResult], function: Callable[P, T]) -> Callable[P, T]:
         """Wrap ``function`` likewise. It runs in the caller's thread, because it may use thread-local state."""
         options = self._adapt_to(function)
-        callee = _Callee(function)
+        callee = Callee(function, self._agent, is_stated=self._payload is not None)
 
         @functools.wraps(function)
         def once(*args: P.args, **kwargs: P.kwargs) -> T:
@@ -126,38 +115,38 @@ class Idempotency:
             if not isinstance(begun, SyncAttempt):
                 return cast(T, options.replay(begun))
             bound = functools.partial(function, *args, **kwargs)
-            return cast(T, run_blocking(self._perform(IN_THREAD, options, begun, bound)))
+            with _warning_of_changes(callee, hashed.inputs):
+                return cast(T, run_blocking(self._perform(IN_THREAD, options, begun, bound)))
 
         return once
 
     def _adapt_to(self, function: Callable[..., Any]) -> EffectOptions:
-        """Return the options for a function. Raises TypeError for a generator, or for incomparable parameters."""
+        """Return the options for a function. Raises TypeError for a generator."""
         reject_generator(function)
-        if self._payload is None and (names := incomparable(function)):
-            message = f"{function.__qualname__}: calls cannot be compared by {', '.join(names)}; {_PASS_PAYLOAD}"
-            raise errors.UnsupportedType(message)
         serializer = self._serializer or ResultSerializer(function, exact=False)
         return EffectOptions(serializer, self._owner_loss, self._policy)
 
-    def _identify(self, callee: _Callee, args: tuple[Any, ...], kwargs: dict[str, Any]) -> tuple[str, bytes]:
+    def _identify(self, callee: Callee, args: tuple[Any, ...], kwargs: dict[str, Any]) -> tuple[str, CallFingerprint]:
         """Return the key and fingerprint of a call. Call this before the function can modify its arguments."""
         function = callee.function
         key = self._key(*args, **kwargs)
         if not isinstance(key, str):
-            raise TypeError(f"the key of {function.__qualname__} must be a string, not {type(key).__name__}")
-        if self._payload is not None:
-            return key, fingerprint(self._payload(*args, **kwargs))
-        bound = inspect.signature(function).bind(*args, **kwargs)
-        bound.apply_defaults()
-        first_parameter = next(iter(bound.arguments), "")
-        instance = function.__self__ if inspect.ismethod(function) else None
-        if first_parameter == "self":
-            instance = bound.arguments.pop("self")
-        data = naming_attributes(instance)
+            raise TypeError(f"the key of {callee.path} must be a string, not {type(key).__name__}")
+        if self._payload is None:
+            sources = _list_sources(function, args, kwargs)
+            sources.captured = callee.read_variables()
+            payload: object = sources.arguments
+        else:
+            payload = self._payload(*args, **kwargs)
+            sources = Sources({"payload": payload})
+        inputs = Inputs(sources, names_max=NAMES_MAX)
         try:
-            return key, fingerprint_call(bound.arguments, callee.name, callee.definition, data and digest(data))
-        except TypeError as error:
-            raise errors.UnsupportedType(f"{error}; {_PASS_PAYLOAD}") from None
+            inputs.check_declared(f"{callee.path} ({key})", _PASS_PAYLOAD)
+        except errors.UnsupportedType as error:
+            if (run := find_run()) is not None:
+                run.rejections.setdefault("", error)
+            raise
+        return key, CallFingerprint.of(callee, inputs, payload, is_stated=self._payload is not None)
 
     async def _perform(
         self, driver: Driver, options: EffectOptions, begun: Attempt | SyncAttempt, function: functools.partial[Any]
@@ -172,6 +161,24 @@ class Idempotency:
         finally:
             call.own_error = None  # An exception would keep the variables of its frames alive.
             idempotent_call.reset(token)
+
+
+def _list_sources(function: Callable[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any]) -> Sources:
+    bound = inspect.signature(function).bind(*args, **kwargs)
+    passed = set(bound.arguments)
+    bound.apply_defaults()
+    instance = bound.arguments.pop("self") if next(iter(bound.arguments), "") == "self" else None
+    return Sources(bound.arguments, find_instance(function, instance), defaults=bound.arguments.keys() - passed)
+
+
+@contextmanager
+def _warning_of_changes(callee: Callee, inputs: Inputs) -> Iterator[None]:
+    """Warn if a call changes its object. A repeat brings new arguments, but may well meet the same object."""
+    yield
+    changes = [] if inputs.sources.instance is None else inputs.list_changes()
+    if names := [each.name for each in changes if each.name.partition(".")[0] == "self"]:
+        message = "%s has changed %s, so a repeat on this object raises RecordMismatch. If no work depends on that, "
+        warn_once(message + _PASS_PAYLOAD, callee.path, ", ".join(names))
 
 
 @contextmanager

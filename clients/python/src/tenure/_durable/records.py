@@ -42,8 +42,8 @@ async def check_inputs(
     """Hold the occurrence for the inputs in ``other``. Return why the call has to run again instead, or ""."""
     if not other or run.excuse(call, other, "rerun" if can_run_again else "hold"):
         return ""
-    decorator = "" if call.inputs is None else call.inputs.decorator
-    decision = decisions.decide_inputs(run.facts, call, other, can_run_again=can_run_again, decorator=decorator)
+    assert call.inputs is not None
+    decision = decisions.decide_inputs(run.facts, call, other, can_run_again=can_run_again, advise=call.inputs.advise)
     if decision.action is Action.HOLD:
         tags = ".".join(map(run.facts.tag_of, decision.inputs))
         raise await hold_path(run, driver, call, decision.why, Question.INPUTS, tags)

@@ -34,7 +34,6 @@ from tenure._durable.hand_overs import check_may_start, wait_for_cancellation
 from tenure._durable.journaled_calls import JournaledCall
 from tenure._durable.polls import is_pending_poll
 from tenure._durable.records import check_inputs
-from tenure._durable.restoring.call_arguments import CallArguments
 from tenure._durable.state import RunState
 from tenure._inspection.changes.stored import detach
 from tenure._inspection.codec import codec
@@ -81,7 +80,6 @@ class Step:
             with self._state.calling(self._call, self.kind, self.arguments):
                 if self.journaled is None:  # Tenure's own steps bypass the journal.
                     return await self._load_or_perform(driver)
-                self.journaled.arguments = self._function
                 self.journaled.is_step = True
                 return await self.journaled.run(driver, self._call, lambda: self._load_or_perform(driver))
         finally:
@@ -211,7 +209,6 @@ class Step:
         started_at = time.monotonic()
         function: Callable[[], Any] = self._function
         if self.journaled is not None:
-            self.journaled.changes.arguments = CallArguments(self._state, self._call, self._function)
             function = self.journaled.changes.watch(function)
         run = self._state.active
         (value, self._call.own_error, cancelled), saw_stop = await run.seen_stops.call(driver, function, is_step=True)

@@ -16,11 +16,12 @@ from uuid import uuid4
 
 from tenure._base.runtime.drivers import IN_LOOP, IN_THREAD, Driver, bind_work, call_either, run_blocking
 from tenure._durable.attachment import find_run
+from tenure._durable.definitions import Names
 from tenure._durable.state import RunState
 from tenure._inspection.identity.graph_arguments import list_configured, stabilize
 from tenure._models.loops.loop import Framework, Loop
 from tenure._models.loops.shared_data import identify_data
-from tenure._models.loops.tools import Kind, Told, read_tool_names
+from tenure._models.loops.tools import Kind, Told, read_tool_names, read_varies
 
 try:
     from langchain.agents.middleware import AgentMiddleware, AgentState
@@ -42,7 +43,11 @@ except ImportError as error:
 
 __all__ = ["TenureMiddleware"]
 
-FRAMEWORK = Framework(answers=(Answer, GraphInterrupt, ParentCommand), contexts=(ToolRuntime,))
+FRAMEWORK = Framework(
+    answers=(Answer, GraphInterrupt, ParentCommand),
+    contexts=(ToolRuntime,),
+    paths={"context": "runtime.context", "config": "config", "state": ""},
+)
 
 Handler = Callable[[Any], Any]
 _starting = threading.Lock()
@@ -64,9 +69,13 @@ class TenureMiddleware(AgentMiddleware):
 
     ``one_write`` names the tools without a decorator, such as those of MCP, that make only one write. Use the names
     that the model sees. See `tenure.effect`.
+
+    ``varies`` names the inputs that may differ in a replay: parts of ``context``, ``config`` or ``state``, such as
+    ``"context.token"``, and the variables or fields of tools without a decorator. See `tenure.step`.
     """
 
-    def __init__(self, *, key: object = None, one_write: Collection[str] = ()) -> None:
+    def __init__(self, *, key: object = None, one_write: Collection[str] = (), varies: Names = ()) -> None:
+        self._varies = read_varies(varies)
         self._one_write = read_tool_names(one_write)
         self._key = key
         self._is_agent_new = find_run() is not None
@@ -117,8 +126,17 @@ class TenureMiddleware(AgentMiddleware):
         # A sub-agent inherits files whose names and times can be new in a replay. Its enclosing call identifies it.
         data = None if is_delegated() else _list_data(run, request, config)
         key = self._key(state, runtime) if callable(self._key) else self._key
+        channels = {name: each for name, each in state.items() if name not in ("messages", "structured_response")}
+        inputs = {"context": runtime.context, "config": list_configured(config) or None, "state": channels or None}
         loop = Loop.start(
-            FRAMEWORK, _find_name(graph, config), texts, data, key, state=list_loop_state(runtime, config)
+            FRAMEWORK,
+            _find_name(graph, config),
+            texts,
+            data,
+            key,
+            state=list_loop_state(runtime, config),
+            inputs={} if data is None else inputs,
+            varies=self._varies,
         )
         assert loop is not None
         # The model's messages may be turns of this loop that a checkpointer has restored.

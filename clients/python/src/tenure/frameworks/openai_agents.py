@@ -13,15 +13,17 @@ import functools
 import inspect
 import json
 import re
-from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterator
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterator, Sequence
 from contextlib import aclosing, contextmanager, suppress
 from typing import Any
 
 from tenure._base import errors
 from tenure._base.runtime.drivers import IN_LOOP, IN_THREAD, call_either, run_blocking
+from tenure._durable.definitions import Names
 from tenure._inspection.identity.plain_values import plain_values
+from tenure._models.loops.dependencies import omit_places
 from tenure._models.loops.loop import Framework, Loop
-from tenure._models.loops.tools import Kind, Told, kind_of, read_tool_names, reraise
+from tenure._models.loops.tools import Kind, Told, kind_of, read_tool_names, read_varies, reraise
 
 try:
     import agents
@@ -73,13 +75,16 @@ class Runner:
 
     ``one_write`` names the tools without a decorator, such as those of MCP, that make only one write. Use the names
     that the model sees. See `tenure.effect`. They also apply after a handoff, and behind ``as_tool()``.
+
+    ``varies`` names the inputs that may differ in a replay: parts of the context, such as ``"context.token"``, and the
+    variables or fields of tools without a decorator. See `tenure.step`.
     """
 
     @classmethod
     async def run(
-        cls, *args: Any, key: object = None, one_write: Collection[str] = (), **kwargs: Any
+        cls, *args: Any, key: object = None, one_write: Collection[str] = (), varies: Names = (), **kwargs: Any
     ) -> agents.RunResult:
-        loop, arguments = _start(agents.Runner.run, args, kwargs, key, read_tool_names(one_write))
+        loop, arguments = _start(agents.Runner.run, args, kwargs, key, read_tool_names(one_write), read_varies(varies))
         with _ending(loop):
             result = await agents.Runner.run(**arguments)
         if loop is not None:
@@ -88,9 +93,11 @@ class Runner:
 
     @classmethod
     def run_sync(
-        cls, *args: Any, key: object = None, one_write: Collection[str] = (), **kwargs: Any
+        cls, *args: Any, key: object = None, one_write: Collection[str] = (), varies: Names = (), **kwargs: Any
     ) -> agents.RunResult:
-        loop, arguments = _start(agents.Runner.run_sync, args, kwargs, key, read_tool_names(one_write))
+        loop, arguments = _start(
+            agents.Runner.run_sync, args, kwargs, key, read_tool_names(one_write), read_varies(varies)
+        )
         with _ending(loop):
             result = agents.Runner.run_sync(**arguments)
         if loop is not None:
@@ -99,7 +106,7 @@ class Runner:
 
     @classmethod
     def run_streamed(
-        cls, *args: Any, key: object = None, one_write: Collection[str] = (), **kwargs: Any
+        cls, *args: Any, key: object = None, one_write: Collection[str] = (), varies: Names = (), **kwargs: Any
     ) -> agents.RunResultStreaming:
         async def stream_events(loop: Loop, *args: Any, **kwargs: Any) -> AsyncIterator[Any]:
             """Wrap the SDK's method of ``result`` (assigned below), to finish the loop at the end of the stream."""
@@ -109,7 +116,9 @@ class Runner:
                         yield event
             await loop.finish(IN_LOOP)
 
-        loop, arguments = _start(agents.Runner.run_streamed, args, kwargs, key, read_tool_names(one_write))
+        loop, arguments = _start(
+            agents.Runner.run_streamed, args, kwargs, key, read_tool_names(one_write), read_varies(varies)
+        )
         result = agents.Runner.run_streamed(**arguments)
         if loop is not None:
             result.stream_events = functools.partial(stream_events, loop)
@@ -117,7 +126,7 @@ class Runner:
 
 
 def _start(
-    method: Any, args: Any, kwargs: Any, key: object, one_write: frozenset[str]
+    method: Any, args: Any, kwargs: Any, key: object, one_write: frozenset[str], varies: Sequence[str]
 ) -> tuple[Loop | None, dict[str, Any]]:
     """Return the loop, or None outside a run, and the arguments for the SDK's ``method``."""
     arguments = inspect.signature(method).bind_partial(*args).arguments | kwargs
@@ -126,7 +135,7 @@ def _start(
     if not isinstance(context, agents.RunContextWrapper):
         context = agents.RunContextWrapper(context)
     key = key(context.context) if callable(key) else key
-    loop = _start_loop(agent, _list_messages(arguments), context, context.context, key)
+    loop = _start_loop(agent, _list_messages(arguments), context, context.context, key, varies)
     if loop is None:
         return None, arguments
     if isinstance(arguments["input"], agents.RunState):
@@ -135,15 +144,19 @@ def _start(
         preview = functools.partial(preview_prompt, loop, agent, context, arguments["input"])
         arguments["session"] = RecordedSession(loop, arguments["session"], preview)
     # Agents behind ``as_tool()`` get this key. It is computed now, because tools may change the context later.
-    inner_key = plain_values(context.context) if key is None else key
+    inner_key = omit_places(plain_values(context.context), "context", varies) if key is None else key
     config = _Config(loop, agent, arguments.get("run_config") or {}, inner_key, one_write)
     hooks = _reject_unrecorded_tools(config, arguments.get("hooks"))
     return loop, arguments | {"context": context, "run_config": config, "hooks": hooks}
 
 
-def _start_loop(agent: Any, messages: list[Any], context: Any, data: object, key: object) -> Loop | None:
+def _start_loop(
+    agent: Any, messages: list[Any], context: Any, data: object, key: object, varies: Sequence[str]
+) -> Loop | None:
     state = {"context": context.context}
-    return Loop.start(FRAMEWORK, agent.name, messages, data, key, state=state, counters={"usage": context.usage})
+    return Loop.start(
+        FRAMEWORK, agent.name, messages, data, key, state=state, counters={"usage": context.usage}, varies=varies
+    )
 
 
 def _list_messages(arguments: dict[str, Any]) -> list[Any]:
@@ -424,7 +437,11 @@ def _copy_as_raising(tool: Any, **fields: Any) -> Any:
 
 async def _invoke(config: _Config, tool: Any, agent: Any, context: Any, text: str) -> Any:
     """Call the user's tool so that it raises its errors. An ``agent`` behind the tool gets a loop of its own."""
-    loop = None if agent is None else _start_loop(agent, messages=[], context=context, data=None, key=config.key)
+    loop = (
+        None
+        if agent is None
+        else _start_loop(agent, messages=[], context=context, data=None, key=config.key, varies=config.loop.varies)
+    )
     if loop is None:
         context.run_config = config.given
     else:

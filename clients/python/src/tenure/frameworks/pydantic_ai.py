@@ -26,11 +26,12 @@ from tenure._base import errors
 from tenure._base.runtime.django_connections import manage_anyio_thread
 from tenure._base.runtime.drivers import IN_LOOP
 from tenure._durable.attachment import find_run
+from tenure._durable.definitions import Names
 from tenure._inspection.identity.plain_values import plain_values
 from tenure._jobs.call_log import current_entry
 from tenure._models.loops.loop import Framework, Loop
 from tenure._models.loops.prompts import Prompt
-from tenure._models.loops.tools import Kind, Told, find_stop, kind_of, read_tool_names, reraise
+from tenure._models.loops.tools import Kind, Told, find_stop, kind_of, read_tool_names, read_varies, reraise
 
 try:
     import pydantic_ai as ai
@@ -92,14 +93,18 @@ class TenureDurability(BaseDurabilityCapability):
 
     ``one_write`` names the tools without a decorator, such as those of MCP, that make only one write. Use the names
     that the model sees. See `tenure.effect`.
+
+    ``varies`` names the inputs that may differ in a replay: parts of ``deps``, such as ``"deps.token"``, and the
+    variables or fields of tools without a decorator. See `tenure.step`.
     """
 
     engine_spec = DurabilityEngineSpec(
         engine_name="Tenure", durable_unit_noun="step", durable_container_noun="run", codec=JSON_CODEC
     )
 
-    def __init__(self, *, key: object = None, one_write: Collection[str] = ()) -> None:
+    def __init__(self, *, key: object = None, one_write: Collection[str] = (), varies: Names = ()) -> None:
         super().__init__()
+        self._varies = read_varies(varies)
         self._one_write = read_tool_names(one_write)
         self._key = key
         self._is_active = False
@@ -120,7 +125,9 @@ class TenureDurability(BaseDurabilityCapability):
             # The agent has a workspace. pydantic-ai uses that before it calls `for_run`, so activate the adapter now.
             adapter = bound.capabilities[-1]
             adapter._is_active = True
-        return capabilities.CombinedCapability([_Recorder(agent.name or "agent", self._key, self._one_write), bound])
+        return capabilities.CombinedCapability(
+            [_Recorder(agent.name or "agent", self._key, self._one_write, self._varies), bound]
+        )
 
     async def for_run(self, ctx: ai.RunContext) -> TenureDurability:
         mine = copy.copy(self)
@@ -171,8 +178,9 @@ class _Recorder(capabilities.AbstractCapability):
 
     id = RECORDER_ID
 
-    def __init__(self, agent: str, key: object, one_write: frozenset[str]) -> None:
+    def __init__(self, agent: str, key: object, one_write: frozenset[str], varies: tuple[str, ...]) -> None:
         self._agent = agent
+        self._varies = varies
         self._one_write = one_write
         self._key = key
         self._operations = Counter[str]()
@@ -193,8 +201,10 @@ class _Recorder(capabilities.AbstractCapability):
         texts.append(getattr(ctx, "user_id", None))
         key = self._key(ctx) if callable(self._key) else self._key
 
-        mine = _Recorder(self._agent, self._key, self._one_write)
-        start = functools.partial(Loop.start, framework, state={"deps": ctx.deps}, counters={"usage": ctx.usage})
+        mine = _Recorder(self._agent, self._key, self._one_write, self._varies)
+        start = functools.partial(
+            Loop.start, framework, state={"deps": ctx.deps}, counters={"usage": ctx.usage}, varies=self._varies
+        )
         mine._loop = start(self._agent, filter(None, texts), ctx.deps, key)
         # A second loop records the operations that come before the first model call. See `operate`.
         mine._setup = start(f"{self._agent} (setup)", filter(None, texts), ctx.deps, key)

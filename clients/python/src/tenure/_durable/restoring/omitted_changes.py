@@ -11,17 +11,15 @@ from tenure._base.runtime.drivers import Driver
 from tenure._durable import decisions
 from tenure._durable.calls import Call, call_id
 from tenure._durable.decisions import Action
-from tenure._durable.explanations import advise_varies
 from tenure._durable.facts import Question, enclosing_ids
 from tenure._durable.records import hold_path
-from tenure._durable.restoring.call_arguments import ARGUMENTS, list_omitted_arguments
+from tenure._durable.restoring import input_changes
 from tenure._durable.restoring.overlaps import load_changes
 from tenure._durable.state import RunState
 from tenure._inspection.changes.edits import Edit
 from tenure._inspection.changes.objects import find_private_field, follow
 from tenure._inspection.changes.omissions import (
     ACCEPTING,
-    ARGUMENT,
     GONE,
     HIDDEN,
     SHARED,
@@ -31,7 +29,7 @@ from tenure._inspection.changes.omissions import (
     explain,
     name_fields,
 )
-from tenure._inspection.changes.stored import StoredChange
+from tenure._inspection.changes.stored import Stored, StoredChange
 
 
 async def hold_unless_accepted(run: RunState, driver: Driver, call: Call, why: str) -> None:
@@ -56,14 +54,12 @@ async def hold_if_skipped(run: RunState, driver: Driver, tool: Call) -> None:
 
 
 class OmittedChanges:
-    def __init__(self, run: RunState, call: Call, arguments: object = None, *, is_step: bool = False) -> None:
+    def __init__(self, run: RunState, call: Call, *, is_step: bool = False) -> None:
         self._run = run
         self._call = call
-        self._arguments = arguments
         self._is_step = is_step
         self._roots = {each.name: each for each in call.loop.roots}
         self._omissions: list[Omission] = []
-        self._argument_edits: list[Edit] = []
         self._is_merged = False
 
     def _describe(self, change: StoredChange, edit: Edit, remedy: str, why: str = "") -> Omission:
@@ -88,19 +84,16 @@ class OmittedChanges:
         edits = self._list_edits(changes)
         return [self._describe(change, edit, HIDDEN) for change, edit in edits if edit.operation == "omit"]
 
-    def _list_arguments(self, edits: list[Edit], *, skips_present: bool) -> list[Omission]:
-        found = list_omitted_arguments(self._arguments, edits, is_effect=not self._is_step, skips_present=skips_present)
-        inputs = self._call.inputs
-        return [each for each in found if inputs is None or not inputs.varies(each.name)]
-
     def name_changed(self, changes: list[StoredChange]) -> str:
         return name_fields(self._describe(change, edit, UNSTORED) for change, edit in self._list_edits(changes))
 
-    def note_stored(self, changes: list[StoredChange], *, has_failed: bool) -> str:
-        """Take the changes that the call has just made. Return a warning if a replay may omit some."""
+    def note_stored(self, changes: list[StoredChange], inputs: list[str], has_failed: bool) -> str:
+        """Take the call's changes to its loop's state and to ``inputs``. Return a warning if a replay omits any."""
         run = self._run
         call = self._call
-        omitted = self._list_hidden(changes) + self._list_arguments(_list_argument_edits(changes), skips_present=False)
+        omitted = self._list_hidden(changes)
+        if call.inputs is not None and inputs:
+            omitted += input_changes.describe(call.inputs, inputs)
         if omitted:  # A trial replay then meets the hold before anybody approves a call that rests on this state.
             run.replay.note_unreplayable(f"{call.name} has changed {name_fields(omitted)}")
         for change, edit in self._list_edits(changes):
@@ -111,8 +104,6 @@ class OmittedChanges:
         run.omissions.note_made(call, omitted)
         if not has_failed:
             run.omissions.note_caller(call)
-        elif call.parent is not None and call.parent.is_wrapper:
-            run.omissions.of_told_errors[call.parent.key] = _list_argument_edits(changes)
         if not omitted:
             return ""
         run.replay.has_omitted_change = True
@@ -121,26 +112,31 @@ class OmittedChanges:
     def forget(self) -> None:
         """Drop what was loaded, because the call's function runs again."""
         self._omissions = []
-        self._argument_edits = []
 
     def load(self, changes: list[StoredChange], *, is_error: bool) -> None:
         """Take the stored changes of an outcome that is replayed."""
         if not is_error:
             self._is_merged = self._run.omissions.is_merged(self._call)
             self._run.omissions.note_caller(self._call)
-        self._argument_edits = _list_argument_edits(changes)
         self._omissions = self._list_hidden(changes)
         self.add_all([each for each in changes if each.root not in self._roots], GONE)
 
     def add(self, change: StoredChange, edit: Edit, remedy: str, why: str = "") -> None:
         self._omissions.append(self._describe(change, edit, remedy, why))
 
-    def add_lost(self, names: list[str]) -> None:
-        """Add the inputs that the call has changed, and that have their old values."""
-        if names and self._call.inputs is not None and not self._run.excuse(self._call, names, "loss"):
-            advice = advise_varies(names, self._call.inputs.decorator)
-            remedy = f"Return that data, and assign it outside the call. If no work needs it, {advice}"
-            self._omissions += (Omission(each, None, (), remedy) for each in names)
+    def add_lost_inputs(self, stored: Stored) -> None:
+        """Add the inputs that the stored call has changed, and that lack the change."""
+        run = self._run
+        if (inputs := self._call.inputs) is None:
+            return
+        is_same_occurrence = stored.occurrence == run.message.idempotency_key
+        names = input_changes.list_lost(
+            inputs, stored, is_same_attempt=is_same_occurrence and stored.token == run.token
+        )
+        if is_same_occurrence:
+            names += input_changes.list_older_lost(inputs, stored, run.changes.older)
+        if names and not run.excuse(self._call, names, "loss"):
+            self._omissions += input_changes.describe(inputs, names)
 
     def add_all(self, changes: list[StoredChange], remedy: str) -> None:
         for change, edit in self._list_edits(changes):
@@ -148,7 +144,7 @@ class OmittedChanges:
 
     def take_omitted(self) -> list[Omission]:
         """Return the changes that the handler's objects lack now, each only once."""
-        found = self._omissions + self._list_arguments(self._argument_edits, skips_present=True)
+        found = self._omissions
         self.forget()
         return [each for each in found if not self._run.omissions.was_made(self._call, each)]
 
@@ -157,15 +153,6 @@ class OmittedChanges:
         known = self._run.omissions
         if self._is_merged or (self._is_step and all(map(known.is_accepted, omitted))):
             return
-        # ``varies=`` cannot name an argument that identifies the call.
-        given = {"self", *(self._call.inputs.arguments.positions if self._call.inputs else ())}
-        are_inputs = all(each.remedy == ARGUMENT and each.root_name in given for each in omitted)
-        if are_inputs and self._run.excuse(self._call, [each.name for each in omitted], "loss"):
-            return
         await hold_unless_accepted(self._run, driver, self._call, f"{self._call.name} {explain(omitted, ACCEPTING)}")
         if self._is_step:
             known.note_accepted(omitted)
-
-
-def _list_argument_edits(changes: list[StoredChange]) -> list[Edit]:
-    return [edit for change in changes if change.root == ARGUMENTS for edit in change.edits]

@@ -23,6 +23,7 @@ from tenure._base.credentials import is_credential
 from tenure._base.stored_modules import stored_module
 from tenure._inspection.changes.checksums import MEMORY_FILES, checksum_for, is_sampled
 from tenure._inspection.changes.rows import find_session, list_states
+from tenure._inspection.class_marks import Kind, find_mark
 from tenure._inspection.codec.loaded_classes import derives
 from tenure._inspection.codec.object_state import declares_fields, has, holds_access, layout_of
 from tenure._inspection.codec.standard_types import BY_CLASS, base_of
@@ -166,6 +167,8 @@ def is_client(value: object) -> bool:
     cls: type = type(value)
     if cls in SCALARS or cls is list or cls is dict:
         return False
+    if mark := find_mark(cls):
+        return mark is Kind.RESOURCE
     verdict = _is_client_class(cls)
     return holds_access(value) if verdict is None else verdict
 

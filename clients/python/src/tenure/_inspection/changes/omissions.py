@@ -14,7 +14,6 @@ from collections.abc import Iterable
 from typing import NamedTuple, Protocol
 
 from tenure._base.credentials import mask_text
-from tenure._inspection.changes.edits import Edit
 from tenure._inspection.changes.handles import Handle
 from tenure._inspection.changes.objects import Path, follow
 from tenure._inspection.changes.tracker import Tracker
@@ -23,10 +22,6 @@ from tenure._inspection.changes.tracker import Tracker
 HIDDEN = (
     "Keep such data, as plain values, in a public field that is not named like a secret. Keep a cache, a client or "
     "an access token outside the loop's state, or set it before the loop starts"
-)
-ARGUMENT = (
-    "Leave arguments and self unchanged: return the new data, and assign it outside the call. Keep a cache in a "
-    "global variable. If no work needs a field, or only other tasks change it, name it in varies="
 )
 SHARED = "Create that object inside the handler, because a replay never writes into one that other runs may use"
 ROW = "Commit a change to a database row inside the call that makes it"
@@ -85,9 +80,6 @@ class Omissions:
         self._tracker = tracker
         self._made: set[tuple[str, Handle, Path]] = set()  # each with the key of the call
         self._accepted: set[tuple[Handle, Path]] = set()
-        # By a tool's key, the edits to the arguments of its decorated function, which has failed. The tool stores them
-        # with the error that the model receives, because its replay skips that function.
-        self.of_told_errors: dict[str, list[Edit]] = {}
         self._callers: dict[str, tuple[str, weakref.ref[object] | None]] = {}
 
     def clear(self) -> None:

@@ -20,7 +20,7 @@ PLAIN_BASES = (str, bytes, int, float, list, tuple, dict, set, frozenset)
 _CACHED_HASH = "_attrs_cached_hash"
 
 
-def _by_class(function: Callable[[type], T]) -> Callable[[type], T]:
+def by_class(function: Callable[[type], T]) -> Callable[[type], T]:
     return lru_cache(maxsize=1_024)(function)
 
 
@@ -34,7 +34,7 @@ def is_model(cls: type) -> bool:
     return has(cls, "__pydantic_fields_set__") or has(cls, "__fields_set__")
 
 
-@_by_class
+@by_class
 def declares_fields(cls: type) -> bool:
     """Return whether a class is a pydantic model, a dataclass, an attrs class or a named tuple."""
     return is_model(cls) or any(has(cls, name) for name in ("__dataclass_fields__", "__attrs_attrs__", "_fields"))
@@ -61,12 +61,12 @@ def obstacle(cls: type) -> Obstacle | None:
         return Obstacle("is a secret, and stored results are not encrypted", "Leave it out of the result")
     if has(cls, "__call__") and not declares_fields(cls) and base_of(cls).cls not in PLAIN_BASES:
         return Obstacle("is code, not data", "Leave it out of the result")
-    if cls is object or any(map(_is_native, _own_classes(cls))):
+    if is_native(cls):
         return Obstacle("keeps its state outside of Python attributes", "Convert it to lists, dicts or a dataclass")
     return None
 
 
-@_by_class
+@by_class
 def _is_resource(cls: type) -> bool:
     """Return whether a class has a finalizer, is an iterator, or can be closed and declares no fields."""
     if has(cls, "__del__") or has(cls, "__next__"):
@@ -97,8 +97,13 @@ def _own_classes(cls: type) -> list[type]:
     return [each for each in cls.__mro__ if each not in inherited]
 
 
-def _is_native(cls: Any) -> bool:
-    """Return whether a class is compiled, and so may have state that no attribute shows."""
+@by_class
+def is_native(cls: type) -> bool:
+    """Return whether a class or a base is compiled, and so may have state that no attribute shows."""
+    return cls is object or any(map(_is_compiled, _own_classes(cls)))
+
+
+def _is_compiled(cls: Any) -> bool:
     # These classes and the built-in exceptions may be compiled, but all of their state can be stored.
     if cls in (Generic, SimpleNamespace):
         return False
@@ -156,7 +161,7 @@ class Layout:
                 attributes[name] = each
 
 
-layout_of = _by_class(Layout)
+layout_of = by_class(Layout)
 
 
 def _instance_dict(value: object) -> dict[str, Any] | None:

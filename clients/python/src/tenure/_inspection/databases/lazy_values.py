@@ -6,10 +6,13 @@ have the class of its target, so even `isinstance` loads that target.
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+import asyncio
+import contextvars
+from collections.abc import Callable, Iterable
+from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
-from tenure._inspection.codec.loaded_classes import find_loaded
+from tenure._inspection.codec.loaded_classes import derives, find_loaded
 from tenure._jobs.proxies import is_proxy
 
 
@@ -66,3 +69,33 @@ def _can_load(state: Any, name: str) -> bool:
         return True
     # An async session loads only inside ``run_sync``, which has a greenlet of its own.
     return find_loaded("greenlet", "getcurrent")().parent is not None
+
+
+def find_target(proxy: Any) -> object:
+    """Return the object that a proxy stands for, and load it if necessary."""
+    if derives(type(proxy), "werkzeug.local", "LocalProxy"):
+        return proxy._get_current_object()
+    if not derives(type(proxy), "django.utils.functional", "LazyObject"):
+        return proxy.__wrapped__
+    if proxy._wrapped is find_loaded("django.utils.functional", "empty"):
+        _outside_loop(proxy._setup)
+    return proxy._wrapped
+
+
+def describe_query(queryset: Any) -> object:
+    """Return the SQL of a Django queryset. This does not run it, so its rows do not count."""
+    try:
+        return _outside_loop(queryset.query.clone().sql_with_params)
+    except find_loaded("django.core.exceptions", "EmptyResultSet"):
+        return None
+
+
+def _outside_loop(function: Callable[[], object]) -> object:
+    """Call a function that may use Django's connections, which reject a thread that runs an event loop."""
+    if asyncio._get_running_loop() is None:
+        return function()
+    with ThreadPoolExecutor(1) as pool:
+        result = pool.submit(contextvars.copy_context().run, function)
+        if connections := find_loaded("django.db", "connections"):
+            pool.submit(connections.close_all)
+    return result.result()

@@ -242,6 +242,12 @@ def digest(value: object, *, may_load: bool = True) -> str:
     return fingerprint(_comparable(value, may_load=False)).hex()
 
 
+def can_digest(value: object) -> bool:
+    with suppress(TypeError, ValueError, RecursionError):
+        return bool(digest(value, may_load=False))
+    return False
+
+
 def serialize(value: object) -> str:
     """Return the text that `digest` hashes."""
     return dump_canonical(value if is_plain(value) else canonicalize(value))

@@ -6,7 +6,7 @@ import functools
 import inspect
 from collections.abc import Mapping
 from contextlib import suppress
-from types import CellType, CodeType, FunctionType, MethodType, ModuleType
+from types import CellType, FunctionType, ModuleType
 from typing import Any, NamedTuple
 
 from tenure._inspection.changes.objects import is_library
@@ -14,7 +14,7 @@ from tenure._inspection.changes.objects import is_library
 
 class Variable(NamedTuple):
     cell: CellType
-    code: CodeType | None  # of the function that has captured it
+    first: CellType | None = None  # has a copy of its first value, if it counts by that
 
 
 def find_instance(function: object, passed: object = None) -> object:
@@ -39,31 +39,42 @@ def list_captured(function: Any) -> dict[str, Variable]:
         if id(each) in seen:
             continue
         seen.add(id(each))
-        cells = _list_cells(each)
-        code = each.__code__ if type(each) is FunctionType else None
+        if type(each) is FunctionType and (frozen := getattr(each, "__frozen__", None)):
+            found = dict(frozen.read()) | found
+            continue
         # A library's wrapper only leads to the application's function.
-        is_wrapper = code is not None and _is_wrapper(each)
+        is_wrapper = type(each) is FunctionType and _is_wrapper(each)
         if isinstance(each, functools.partial):
             pending.append(each.func)
         elif inspect.isroutine(each) and hasattr(each, "__wrapped__"):
             pending.append(each.__wrapped__)
-        for name, cell in cells.items():
-            with suppress(ValueError):  # The variable is not assigned yet.
-                if type(cell.cell_contents) in (FunctionType, functools.partial):
-                    pending.append(cell.cell_contents)
+        for name, cell in _list_cells(each).items():
+            variable = Variable(cell)
+            if type(value := _read(cell)) in (FunctionType, functools.partial):
+                pending.append(value)
+                if value is getattr(each, "__wrapped__", None):
                     continue
-            if not is_wrapper and found.setdefault(name, Variable(cell, code)).cell is not cell:
-                found[f"{name}_in_{getattr(each, '__name__', 'partial')}"] = Variable(cell, code)
+                variable = Variable(CellType(name_function(value)))  # The variable may hold one of several.
+            if not is_wrapper and found.setdefault(name, variable).cell is not variable.cell:
+                found[f"{name}_in_{getattr(each, '__name__', 'partial').strip('<>')}"] = variable
     return found
 
 
 def read_variables(variables: Mapping[str, Variable]) -> dict[str, object]:
-    values = {}
-    for name, variable in variables.items():
-        with suppress(ValueError):  # It is not assigned yet.
-            value = variable.cell.cell_contents
-            values[name] = value.__self__ if type(value) is MethodType else value
-    return values
+    return {name: _read(each.first or each.cell) for name, each in variables.items()}
+
+
+def name_function(function: Any) -> str:
+    if isinstance(function, functools.partial):
+        return name_function(function.func)
+    name = str(getattr(function, "__name__", ""))
+    return " ".join([name, *function.__code__.co_freevars]) if name == "<lambda>" else name
+
+
+def _read(cell: CellType) -> object:
+    with suppress(ValueError):  # The variable is not assigned yet.
+        return cell.cell_contents
+    return None
 
 
 def _is_wrapper(function: FunctionType) -> bool:

@@ -34,10 +34,10 @@ _GENERATED = re.compile(r"(lc_)?(run-+)?[0-9a-f]{8}(-?[0-9a-f]{4}){3}-?[0-9a-f]{
 
 def has_graph_parts(value: object) -> bool:
     """Return whether a value may contain a message, or an object that LangGraph passes in."""
-    return MESSAGES in sys.modules and has_part(value, _is_graph_part, key="configurable")
+    return MESSAGES in sys.modules and has_part(value, is_graph_part, key="configurable")
 
 
-def _is_graph_part(value: object) -> bool:
+def is_graph_part(value: object) -> bool:
     # Reading a lazy dict to see whether it is a config would load it.
     return is_message(value) or is_runtime(value) or (not may_load(value) and is_injected(value))
 
@@ -96,10 +96,9 @@ def _stabilize_part(value: Any) -> Any:
     if may_load(value) or isinstance(value, str | int | float | None):
         return value
     if is_message(value):
-        return _without_generated_ids(value)
+        return without_generated_ids(value)
     if _is_config(value):
-        thread = None if has_throwaway_thread(value) else value["configurable"].get("thread_id")
-        return _data_in(list_configured(value) | {"thread_id": thread})
+        return _data_in(split_injected(value))
     if is_runtime(value):
         parts = {name: stabilize(getattr(value, name, None)) for name in ("config", "state")}
         context = _data_in(value.context)
@@ -109,7 +108,15 @@ def _stabilize_part(value: Any) -> Any:
     return "LangGraph" if is_injected(value) else DESCEND
 
 
-def _without_generated_ids(message: Any) -> Any:
+def split_injected(value: Any) -> dict[str, Any] | None:
+    """Return all that the application has put into a config or a runtime, and None for a store or a writer."""
+    if _is_config(value):
+        thread = None if has_throwaway_thread(value) else value["configurable"].get("thread_id")
+        return list_configured(value) | {"thread_id": thread}
+    return {name: getattr(value, name, None) for name in ("context", "config", "state")} if is_runtime(value) else None
+
+
+def without_generated_ids(message: Any) -> Any:
     changes: dict[str, object] = {"id": None} if is_generated(message.id) else {}
     if isinstance(message.content, list) and any(map(_is_generated_block, message.content)):
         changes["content"] = [each | {"id": None} if _is_generated_block(each) else each for each in message.content]

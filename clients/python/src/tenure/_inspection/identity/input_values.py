@@ -1,188 +1,184 @@
-"""Reduces one input of a call to JSON data that is equal in every attempt at the same work.
+"""Copies the inputs of a call as JSON data that is equal in every attempt at the same work.
 
 Rules
-  * A plain argument is *exact*. Inside an object or a captured variable, credentials are left out, and a large
-    collection counts by its size and a sample.
-  * A database row counts by its primary key, because its other columns may have expired.
-  * A library's object that holds no data, such as a client, does not count. Nor does a loop's state, which a replay
-    restores. Nothing is loaded.
+  * *Data* is copied whole, whatever its size and its names. input_parts.py says what the parts of a value are.
+  * A *resource* counts as None, and so does a loop's state, which a replay restores. In an object, a field that is None
+    counts as absent, so that a client can be created later.
+  * Any other value is *undeclared*.
+  * A saved row counts by its class and primary key. Its loaded columns are kept apart, if they cannot have expired.
+
+A value's *name* is its path, such as "self.customer.id". The items of a collection have the name of that collection.
 """
 
 from __future__ import annotations
 
-import itertools
-import time
-from collections import deque
-from collections.abc import Callable, Mapping
-from contextlib import suppress
-from datetime import UTC, datetime
+import hashlib
+import json
+import math
+from collections.abc import Callable, Collection, Mapping
 from enum import Enum
-from functools import partial
-from types import BuiltinMethodType, FunctionType, MethodType, ModuleType, SimpleNamespace
 from typing import Any
 
-from tenure._base.credentials import is_credential, mask_text, name_of_pair
+from tenure._base.credentials import MASK
+from tenure._base.fingerprint import OWN_FORM
 from tenure._inspection.changes.checksums import MEMORY_FILES
-from tenure._inspection.changes.objects import is_client, is_secret, read_attributes
+from tenure._inspection.class_marks import Kind, kind_of
 from tenure._inspection.codec.loaded_classes import derives
-from tenure._inspection.codec.object_state import declares_fields
-from tenure._inspection.databases.lazy_values import name_row
-from tenure._inspection.identity.arguments import digest, exactly, fields_of
-from tenure._inspection.identity.captured import list_captured, read_variables
-from tenure._inspection.identity.hashing import Conversations
-from tenure._inspection.identity.instances import public_attributes
-from tenure._inspection.identity.tool_contexts import data_of, is_context
-from tenure._inspection.long_lived import LongLived
-from tenure._jobs.proxies import is_proxy
+from tenure._inspection.databases.lazy_values import name_row, own_dict
+from tenure._inspection.identity.input_parts import CLASS, TAG, Undeclared, split, split_object
 
-IGNORED = object()
-DEPTH_MAX = 6
-ITEMS_MAX = 200  # of one input
-SAMPLED_MAX = 20
-CLOCK_MARGIN_S = 1.0
-_NOW = "$now"
-_COLLECTIONS = (Mapping, list, tuple, deque, set, frozenset)
-_UNREADABLE = (TypeError, ValueError, RecursionError)
+# A deep object with more objects than this inside it is copied once, as a digest. A graph would otherwise be unfolded
+# along all of its paths.
+UNFOLDED_MAX = 100
+UNFOLDED_DEPTH = 8
+_ONLY_TEXT = frozenset({str})
+dump = json.JSONEncoder(sort_keys=True, separators=(",", ":")).encode
 
 
-class Reducer:
-    """``age_s`` is the attempt's age. ``is_restored`` recognizes the objects of a loop's state."""
+def digest_copy(copy: object) -> str:
+    return hashlib.sha256(dump(copy).encode()).hexdigest()
 
-    def __init__(
-        self, age_s: float, long_lived: LongLived, is_restored: Callable[[object], bool], earlier: Conversations
-    ) -> None:
-        self.conversations = earlier
-        self._since = time.time() - age_s - CLOCK_MARGIN_S
-        self.long_lived = long_lived
+
+def has_objects(copy: object) -> bool:
+    return dump(CLASS) in dump(copy)
+
+
+class Reader:
+    def __init__(self, varies: Collection[str] = (), is_restored: Callable[[object], bool] = lambda _: False) -> None:
+        self._varies = varies
         self._is_restored = is_restored
-        self._left = 0
-        self.items_read = 0
-        self._hides_clocks = False
-        self.has_clock = False  # True if the last value has a time that this attempt may have read from a clock
-        self.is_plain = True  # False if it has a row or any object whose data is not exact
+        self._open: dict[int, int] = {}  # the depths of the enclosing values, by their ids
+        self._folded: dict[int, tuple[object, object]] = {}  # Each object is kept, so that its id is not used again.
+        self._count = 0  # of the objects that are unfolded
+        self.undeclared: dict[str, tuple[type, str]] = {}  # each with the error that reading it has raised, if any
+        self.exempt: set[str] = set()  # the fields that ``varies`` names, or that hold a resource
+        self.empty: set[str] = set()  # the fields of objects that are None
+        self.columns: dict[str, list[object]] = {}  # with a value for each row of that name
+        self.rows: list[tuple[str, object]] = []
 
-    def reduce(self, value: object, *, is_exact: bool, hides_clocks: bool = False) -> object:
-        """Return JSON data, or IGNORED."""
-        self._left = ITEMS_MAX
-        self._hides_clocks = hides_clocks
-        self.has_clock = False
-        self.is_plain = True
-        return self._reduce(value, DEPTH_MAX, is_exact)
+    def read_inputs(self, values: Mapping[str, object]) -> dict[str, Any]:
+        return self._read_fields(dict(values), "")
 
-    def list_fields(self, value: Any, *, is_exact: bool, is_self: bool = False) -> dict[str, Any] | None:
-        """Return the fields of an object that count, or None for any other value."""
+    def read(self, value: Any, name: str) -> object:
         cls = type(value)
-        is_nested = cls is FunctionType and "<" in value.__qualname__ and self.long_lived.is_own(str(value.__module__))
-        if is_nested or cls is partial:
-            return read_variables(list_captured(value))
-        if cls.__module__ == "builtins" or is_proxy(value) or name_row(value) or self._is_restored(value):
-            return None
-        if is_context(value):
-            return {"data": data_of(value)}
-        fields = fields_of(value)
-        is_own = is_self or cls is SimpleNamespace or self.long_lived.is_own(str(cls.__module__))
-        if not is_own and (fields is None or not _can_digest(value)):
-            return None
-        if fields is not None and is_exact:
-            return fields
-        is_value = issubclass(cls, (*_COLLECTIONS, Enum, str, int, float, type)) and not is_self
-        if is_value or str(cls.__module__).startswith("tenure."):
-            return None
-        return {name: each for name, each in public_attributes(value).items() if not is_secret(name, each)}
-
-    def _reduce(self, value: Any, depth: int, is_exact: bool) -> object:
-        cls = type(value)
-        if value is None or cls is bool:
+        if cls in OWN_FORM:
             return value
-        if cls in (str, int, float) or issubclass(cls, datetime):
-            if self._is_clock(value):
-                self.has_clock = True
-                if self._hides_clocks:
-                    return _NOW
-            if cls is str:
-                return value if is_exact else mask_text(value)
-            if cls is int:
-                return value
-        if is_proxy(value) or self._is_restored(value):
-            self.is_plain = False
-            return IGNORED
+        if cls is float:
+            return int(value) if value.is_integer() else value if math.isfinite(value) else [TAG, "float", str(value)]
+        if self._is_exempt(value):
+            return None
+        if id(value) in self._open:
+            return [TAG, "cycle", len(self._open) - self._open[id(value)]]
+        self._open[id(value)] = len(self._open)
+        try:
+            return self._read_parts(value, name)
+        except Exception as error:  # A library's value or a lazy object can raise anything.
+            if isinstance(error, RecursionError) and len(self._open) > 1:
+                raise
+            self.undeclared.setdefault(name, (cls, "" if isinstance(error, Undeclared) else type(error).__name__))
+            return None
+        finally:
+            del self._open[id(value)]
+
+    def _is_exempt(self, value: Any) -> bool:
+        cls = type(value)
+        if cls is list or cls is dict:
+            return self._is_restored(value)
+        is_closed = cls in MEMORY_FILES and value.closed  # An upload may close what it has read.
+        return is_closed or kind_of(cls) is Kind.RESOURCE or self._is_restored(value)
+
+    def _read_parts(self, value: Any, name: str) -> object:
+        # Each collection is copied in one operation first, because another thread may be changing it.
+        cls = type(value)
+        if cls is list or cls is tuple:
+            return [each if type(each) in OWN_FORM else self.read(each, name) for each in tuple(value)]
+        if cls is dict and "configurable" not in value:
+            return self._read_dict(value.copy(), name)
+        if cls is set:
+            return [TAG, "set", *sorted((self.read(each, name) for each in tuple(value)), key=dump)]
+        if id(value) in self._folded:
+            return self._folded[id(value)][1]
+        before = self._count
+        self._count += 1
+        parts = self._split_row(value, name) or split(value)
+        copy = self._read_dict(parts, name) if type(parts) is dict else self.read(parts, name)
+        if self._count - before > UNFOLDED_MAX and len(self._open) > UNFOLDED_DEPTH:
+            self._count = before + 1
+            copy = [TAG, "digest", digest_copy(copy)]
+            self._folded[id(value)] = (value, copy)
+        return copy
+
+    def _read_dict(self, entries: dict[Any, Any], name: str) -> object:
+        if not _ONLY_TEXT.issuperset(map(type, entries)):
+            return [TAG, "dict", *sorted((self.read(each, name) for each in entries.items()), key=dump)]
+        if not self._varies and CLASS not in entries and OWN_FORM.issuperset(map(type, entries.values())):
+            return entries
+        return self._read_fields(entries, name)
+
+    def _read_fields(self, fields: dict[str, Any], name: str) -> dict[str, Any]:
+        copy = {}
+        is_object = CLASS in fields
+        for field, value in fields.items():
+            path = f"{name}.{field}" if name else field
+            if path in self._varies:
+                self.exempt.add(path)
+                continue
+            if type(value) not in OWN_FORM:
+                if self._is_exempt(value):
+                    self.exempt.add(path)
+                # Another key may be a user's value, which no message may show.
+                value = self.read(value, path if field.isidentifier() or not name else name)
+            if value is None and is_object:
+                self.empty.add(path)
+            else:
+                copy[field] = value
+        return copy
+
+    def _split_row(self, value: Any, name: str) -> object:
+        """Return what stands for a row of SQLAlchemy or Django, or None for any other value."""
         if row := name_row(value):
-            self.is_plain = False
-            return row
-        if depth and issubclass(cls, _COLLECTIONS):
-            return self._reduce_collection(value, depth - 1, is_exact)
-        if depth and (fields := self.list_fields(value, is_exact=is_exact)) is not None:
-            is_data = fields_of(value) is not None
-            self.is_plain &= is_data
-            return self._reduce_collection(fields, depth - 1, is_exact and is_data)
-        if cls in (MethodType, BuiltinMethodType) and not isinstance(value.__self__, ModuleType):
-            self.is_plain = False
-            return self._reduce(value.__self__, depth - 1, is_exact=False) if depth else IGNORED
-        if (is_exact or cls is not FunctionType) and _can_digest(value):
-            return (
-                {"$digest": digest(value)} if isinstance(value, (bytes, bytearray, *_COLLECTIONS)) else exactly(value)
-            )
-        self.is_plain = False
-        content = _read_content(value) if depth else IGNORED
-        return content if content is IGNORED else self._reduce(content, depth - 1, is_exact=False)
-
-    def _reduce_collection(self, value: Any, depth: int, is_exact: bool) -> object:
-        is_mapping = isinstance(value, Mapping)
-        is_set = isinstance(value, set | frozenset)
-        if not is_exact and is_credential(name_of_pair(value)):
-            return IGNORED
-        items = value.items() if is_mapping else enumerate(value)
-        is_whole = len(value) <= self._left
-        if not is_whole:
-            if is_exact:
-                with suppress(*_UNREADABLE):
-                    return {"$digest": digest(value, may_load=False)}
-            self.is_plain = False
-        # A set has another order in every process, so it has no sample.
-        count = len(value) if is_whole else 0 if is_set else min(SAMPLED_MAX, self._left)
-        self._left -= count
-        self.items_read += count
-        parts = {}
-        for key, each in list(itertools.islice(items, count)):
-            part = IGNORED if not is_exact and is_secret(key, each) else self._reduce(each, depth, is_exact)
-            if part is not IGNORED:
-                parts[key if type(key) is str or not is_mapping else digest(key)] = part
-        reduced = parts if is_mapping else sorted(parts.values(), key=repr) if is_set else list(parts.values())
-        return reduced if is_whole else {"$size": len(value), "$sample": reduced}
-
-    def _is_clock(self, value: Any) -> bool:
-        """Return whether a value is a time of this attempt: a datetime, its ISO text, or seconds or milliseconds."""
-        now = time.time()
-        if type(value) is str:
-            if not (len(value) in range(19, 36) and value[4] == "-" and value[13] == ":"):
-                return False
-            with suppress(ValueError):
-                return self._is_clock(datetime.fromisoformat(value))
-            return False
-        if isinstance(value, datetime):
-            is_near = abs(value.year - time.gmtime(now).tm_year) <= 1
-            stamps = [value.timestamp(), value.replace(tzinfo=value.tzinfo or UTC).timestamp()] if is_near else []
-            return any(self._since <= each <= now for each in stamps)
-        # An amount may happen to be the machine's uptime, but then has fewer digits.
-        if type(value) is float and 0 <= time.monotonic() - value <= now - self._since and round(value, 4) != value:
-            return True
-        return bool(self._since <= value <= now or self._since * 1000 <= value <= now * 1000)
+            self.rows.append((name, value))
+            return [TAG, "row", row["$row"]]
+        if not derives(type(value), "django.db.models.base", "Model"):
+            return None
+        attributes = split_object(value)
+        fields = {field: _simplify_column(each) for field, each in attributes.items() if field[0] != "_"}
+        if own_dict(value)["_state"].adding:
+            return fields
+        self.rows.append((name, value))
+        for field in value._meta.concrete_fields:
+            path = f"{name}.{field.attname}"
+            if field.attname in fields and path not in self._varies:
+                self.columns.setdefault(path, []).append(self.read(fields[field.attname], path))
+            fields.pop(field.attname, None)
+        return fields | {"pk": str(value.pk)}
 
 
-def _read_content(value: Any) -> object:
-    """Return the data of a library's buffer, container or value, such as an array, an email or a URL, or IGNORED."""
-    cls: type = type(value)
-    if issubclass(cls, MEMORY_FILES):
-        return IGNORED if value.closed else value.getvalue()
-    if derives(cls, "numpy", "ndarray"):
-        return value.tolist() if value.dtype.hasobject else value.tobytes()
-    is_data = any(name in vars(each) for each in cls.__mro__[:-1] for name in ("__eq__", "__getitem__"))
-    # A model or a dataclass that comes this far is no plain data, like a framework's tool.
-    is_machinery = callable(value) or declares_fields(cls) or is_client(value)
-    return read_attributes(value) if is_data and not is_machinery else IGNORED
+def _simplify_column(value: object) -> object:
+    """Return a column's value in a form that needs no mark, and that is the same after the row is loaded again."""
+    if isinstance(value, Enum):
+        return value.value
+    reader = Reader()
+    copy = reader.read(value, "")
+    if not reader.undeclared:
+        return copy
+    return None if type(value).__str__ is object.__str__ else str(value)
 
 
-def _can_digest(value: object) -> bool:
-    with suppress(*_UNREADABLE):
-        return bool(digest(value, may_load=False))
-    return False
+def read_default(value: object) -> object:
+    """Return a copy of a parameter's default. An undeclared one is part of the code, like an SDK's marker."""
+    return Reader().read(value, "")
+
+
+def show_copy(copy: Any) -> object:
+    """Return a copy as people read it, without its markers."""
+    if type(copy) is dict:
+        return {name.lstrip(TAG): show_copy(each) for name, each in copy.items() if name != CLASS}
+    if type(copy) is not list:
+        return copy
+    if copy[:1] != [TAG]:
+        return list(map(show_copy, copy))
+    _, kind, *parts = copy
+    if kind in ("secret", "digest"):
+        return MASK
+    return show_copy(parts[0] if len(parts) == 1 and kind not in ("set", "dict") else parts)

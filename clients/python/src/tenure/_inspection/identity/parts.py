@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import copy
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from itertools import chain
 from types import NoneType
 from typing import Any
 
+from tenure._inspection.class_marks import Kind, find_mark
 from tenure._inspection.codec.loaded_classes import derives
 from tenure._inspection.databases.lazy_values import may_load
 from tenure._inspection.identity.arguments import fields_of, is_plain
@@ -121,3 +122,17 @@ def _copy_with(value: Any, changes: dict[Any, Any]) -> Any:
             # This also works for a frozen dataclass or model.
             object.__setattr__(result, name, each)
     return result
+
+
+def omit_exempt(value: Any, name: str, varies: Collection[str]) -> Any:
+    """Return data with the digest of a value, but without the fields that ``varies`` names or that are resources."""
+    if type(value) in (list, tuple):
+        return [omit_exempt(each, name, varies) for each in value]
+    if find_mark(type(value)) is Kind.RESOURCE:
+        return None
+    is_opaque = may_load(value) or type(value).__module__.startswith("tenure.")
+    fields = value if type(value) is dict else None if is_opaque else fields_of(value)
+    if fields is None:
+        return value
+    kept = {key: each for key, each in fields.items() if f"{name}.{key}" not in varies}
+    return {key: omit_exempt(each, f"{name}.{key}", varies) for key, each in kept.items()}

@@ -15,18 +15,18 @@ _CONTEXTS = (("pydantic_ai", "RunContext", "deps"), ("agents", "RunContextWrappe
 
 
 @functools.lru_cache(maxsize=1_024)
-def _find_attribute(cls: type) -> str:
+def find_data_attribute(cls: type) -> str:
     return next((attribute for module, name, attribute in _CONTEXTS if derives(cls, module, name)), "")
 
 
 def is_context(value: object) -> bool:
     cls: type = type(value)
-    return bool(_find_attribute(cls))
+    return bool(find_data_attribute(cls))
 
 
 def data_of(context: object) -> object:
     cls: type = type(context)
-    return getattr(context, _find_attribute(cls))
+    return getattr(context, find_data_attribute(cls))
 
 
 def identify_context(context: Any) -> object:

@@ -20,7 +20,7 @@ from __future__ import annotations
 
 import functools
 import weakref
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import Future
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass
@@ -34,18 +34,21 @@ from tenure._base.tracebacks import identify_error
 from tenure._durable.attachment import find_run
 from tenure._durable.calls import Call, LoopScope, call_id, current_call
 from tenure._durable.effects import FINGERPRINT_DIGITS
+from tenure._durable.inputs import Sources
 from tenure._durable.journaled_calls import JournaledCall
+from tenure._durable.records import check_inputs
 from tenure._durable.restoring.omitted_changes import hold_if_skipped, hold_unless_accepted
 from tenure._durable.state import RunState
 from tenure._durable.steps import MISSING, Step
 from tenure._inspection.changes.tracker import Root, Watch
 from tenure._inspection.identity.arguments import digest
 from tenure._jobs import leftovers
+from tenure._models.loops.dependencies import Dependencies
 from tenure._models.loops.identity import digest_texts
 from tenure._models.loops.numbering import Numbering, Seat
 from tenure._models.loops.prompts import Prompt
 from tenure._models.loops.shared_data import identify_data, remember_data
-from tenure._models.loops.tools import Kind, ToolCall, find_stop, tool_key
+from tenure._models.loops.tools import ADAPTER, Kind, ToolCall, find_stop, tool_key
 from tenure._session.records.records import begin_record
 from tenure.v1 import job_pb2
 
@@ -58,6 +61,8 @@ class Framework:
     answers: tuple[type[Exception], ...] = ()
     # The classes of the context that the framework passes to tools. In a decorated function, one stands for its loop.
     contexts: tuple[type, ...] = ()
+    # Where each of a loop's inputs is in its data, unless they are the same.
+    paths: Mapping[str, str] | None = None
 
 
 class Loop:
@@ -72,6 +77,8 @@ class Loop:
         *,
         state: Mapping[str, object] | None = None,
         counters: Mapping[str, object] | None = None,
+        inputs: Mapping[str, object] | None = None,
+        varies: Sequence[str] = (),
     ) -> Loop | None:
         """Return a loop, or None outside a run. Call this in the context from which the agent was started.
 
@@ -80,12 +87,14 @@ class Loop:
 
         ``state`` maps stable names to the live objects whose changes are stored with a tool's result. ``counters`` does
         the same for objects such as the model usage: a replay adds up their numbers, and they never cause a hold.
+
+        ``inputs`` has the data by the names that ``varies`` uses, if it is more than the state.
         """
         if (run := find_run()) is None:
             return None
         run.changes.release_unused()
         try:
-            parts = [digest_texts(messages), identify_data(run, data)] if key is None else ["key", key]
+            parts: list[Any] = [digest_texts(messages), identify_data(run, data)] if key is None else ["key", key]
             subject = digest(parts)
         except (TypeError, ValueError, RecursionError) as error:
             message = f"the loop of agent {agent!r} cannot be identified ({error}). Pass a key= that returns plain data"
@@ -97,6 +106,14 @@ class Loop:
             with suppress(Exception):
                 remember_data(run, data)
         loop = cls(run, framework, agent or "agent", subject, key)
+        loop.varies = varies
+        given = (state or {}) if inputs is None else inputs
+        if key is None and any(each is not None for each in given.values()):
+            call = Call("", f"the agent {loop._agent!r}")
+            own_inputs = run.read_inputs(call, Sources(given, varies=varies, decorator=ADAPTER))
+            loop._dependencies = Dependencies(
+                own_inputs, parts[0], parts[1], framework.paths or dict.fromkeys(given, "")
+            )
         loop._roots = loop._with_roots(state)
         loop._roots = loop._with_roots(counters, is_counter=True)
         return loop
@@ -109,11 +126,10 @@ class Loop:
         # The parent of the loop's turns and tools. It gets its key when the loop takes a seat.
         self._call = Call("", agent)
         self._call.is_open = False
-        parent = self._call.parent
-        parent_id = "" if parent is None else call_id(parent.key)
-        self._identity = digest([agent, subject, parent_id])[:32]
-        caller = parent or run.root
-        self._numbering: Numbering = caller.loops.setdefault(self._identity, Numbering(self._identity, agent))
+        self._numbering = self._find_numbering(subject)
+        self.varies: Sequence[str] = ()
+        self._dependencies: Dependencies | None = None
+        self._has_subject = False  # True once the dependencies have chosen the numbering
 
         self._seat: Seat | None = None  # taken by the first call
         self._turn = 0  # the number of finished turns
@@ -131,6 +147,23 @@ class Loop:
         # response, and returns None if the conversation lacks it. Otherwise it returns the index, the name and the
         # arguments of each tool call that the framework may not make again.
         self.restored: Callable[[Any], Iterable[tuple[int, str, object]] | None] | None = None
+
+    def _find_numbering(self, subject: str) -> Numbering:
+        parent = self._call.parent
+        identity = digest([self._agent, subject, "" if parent is None else call_id(parent.key)])[:32]
+        numbering: Numbering = (parent or self._run.root).loops.setdefault(identity, Numbering(identity, self._agent))
+        return numbering
+
+    async def _choose_numbering(self, driver: Driver) -> None:
+        """Go back to a recorded loop whose dependencies differ only where they may."""
+
+        async def is_recorded(subject: str) -> bool:
+            return await self._find_numbering(subject).has_seats(self._run, driver)
+
+        if self._dependencies is not None and not self._has_subject:
+            subject = await self._dependencies.choose_subject(self._run, driver, self._call, is_recorded)
+            self._numbering = self._find_numbering(subject)
+            self._has_subject = True
 
     def predates(self, value: object) -> bool:
         """Return whether an object is known to have existed before this attempt."""
@@ -170,6 +203,7 @@ class Loop:
             self._link_stop_to_calls(stop, error)
         if self._seat is not None:
             self._seat.is_taken = False  # If the handler tries the loop again, it replays this one.
+            self._seat.objects = {} if self._dependencies is None else self._dependencies.inputs.values
 
     def _link_stop_to_calls(self, stop: BaseException, error: BaseException) -> None:
         """Record that the calls which have raised ``error`` have also raised ``stop``, which ``error`` wraps.
@@ -427,6 +461,7 @@ class Loop:
                 continue
             try:
                 with self._inside(self._call.parent):
+                    await self._choose_numbering(driver)
                     if self._seat is None:  # Another thread may have taken it since the check above.
                         self._seat = await self._resume(driver)
                     if self._seat is None:
@@ -441,6 +476,7 @@ class Loop:
         Callers use this to recognize a loop of release 0.4.0, which stored no input.
         """
         with self._inside(self._call.parent):
+            await self._choose_numbering(driver)
             free = await self._numbering.list_free(self._run, driver)
         has_recorded_input = any(each.has_stored_input for each in free)
         if has_recorded_input:
@@ -453,14 +489,29 @@ class Loop:
         has_key = self._key is not None
         siblings = list((self._call.parent or run.root).loops.values())
         is_alone = not any(each.has_turns for each in siblings if each is not self._numbering)
-        seat = await self._numbering.take(run, driver, None if has_key else prompt, is_alone=is_alone)
+        inputs = None if self._dependencies is None else self._dependencies.inputs
+        seat = await self._numbering.take(run, driver, None if has_key else prompt, inputs, is_alone=is_alone)
         self._adopt_seat(seat)
+        if self._dependencies is not None:
+            await self._compare_dependencies(driver, seat, self._dependencies)
         if not has_key and seat.has_changed(prompt):
             run.calls.notice(job_pb2.CALL_NOTICE_OTHER_PROMPT, self._agent, "", self._call.key)
             # Today's date stays a notice, because any retry can pass midnight. Other input can name another customer.
             if seat.has_other_input(prompt) and not self._numbering.is_confirmed(seat):
                 await self._hold_for_prompt(driver, seat)
         return seat
+
+    async def _compare_dependencies(self, driver: Driver, seat: Seat, dependencies: Dependencies) -> None:
+        run = self._run
+        if seat.is_new:
+            run.facts.new_loop = run.facts.new_loop or dependencies.advice
+        about = Call(run.key(f"loop-{self._call.key}"), f"the agent {self._agent!r}")
+        about.inputs = dependencies.inputs
+        try:
+            await check_inputs(run, driver, about, seat.list_other(dependencies.inputs))
+        except BaseException:
+            seat.is_taken = False  # Otherwise another try of the loop would record a new one.
+            raise
 
     async def _hold_for_prompt(self, driver: Driver, seat: Seat) -> None:
         why = (
@@ -533,7 +584,7 @@ class Loop:
         """Give the loop's call the key and the scope that follow from a seat."""
         self._call.key = self._numbering.key_of(seat)
         shown = {"loop": self._call.key[:FINGERPRINT_DIGITS], "key": self._key}
-        self._call.loop = LoopScope(self._framework.answers, self._framework.contexts, shown, self._roots)
+        self._call.loop = LoopScope(self._framework.answers, self._framework.contexts, shown, self._roots, self.varies)
 
     @contextmanager
     def _inside(self, call: Call | None) -> Iterator[None]:

@@ -2,7 +2,7 @@
 
 Rules
   * Loops with one identity are numbered. A loop that fails frees its number, so trying it again replays it.
-  * A loop continues a recorded one whose prompt has the same input (prompts.py).
+  * A loop continues a recorded one whose prompt has the same input (prompts.py), and prefers equal dependencies.
   * It never continues one for other times than the current ones (times.py), unless a person has confirmed that.
   * A loop with other input continues only the sole loop of its caller, and only while that is unfinished.
   * Any other loop is new, and *replaces* a recorded one. decisions.py keeps it from repeating its effects. If a
@@ -18,12 +18,13 @@ from __future__ import annotations
 import dataclasses
 import functools
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from concurrent.futures import Future
 
 from tenure._base import errors
 from tenure._base.runtime.drivers import Driver
 from tenure._durable.calls import Call, call_id
+from tenure._durable.inputs import Inputs
 from tenure._durable.state import RunState
 from tenure._durable.steps import MISSING, Step
 from tenure._inspection.identity.arguments import digest
@@ -47,6 +48,17 @@ class Seat:
     is_taken: bool = False
     is_finished: bool = False
     is_withdrawn: bool = False
+    is_new: bool = False  # True if this attempt has added it
+    inputs: str = ""  # the digests of its loop's dependencies
+    objects: Mapping[str, object] = dataclasses.field(default_factory=dict)  # those of a loop that has failed here
+
+    def list_other(self, inputs: Inputs | None) -> list[str]:
+        """Return the dependencies that differ. A loop that is tried again may have changed its own objects."""
+        if inputs is None:
+            return []
+        return inputs.list_other(
+            self.inputs, [name for name, it in self.objects.items() if it is inputs.values.get(name)]
+        )
 
     @property
     def has_stored_input(self) -> bool:
@@ -95,7 +107,9 @@ class Numbering:
     def key_of(self, seat: Seat) -> str:
         return digest([self._identity, seat.number, seat.prompt])[:32]
 
-    async def take(self, run: RunState, driver: Driver, prompt: Prompt | None, *, is_alone: bool) -> Seat:
+    async def take(
+        self, run: RunState, driver: Driver, prompt: Prompt | None, inputs: Inputs | None, *, is_alone: bool
+    ) -> Seat:
         """Return the recorded seat that a starting loop continues, or store and return a new seat.
 
         ``prompt`` is None for a loop with a key. ``is_alone`` is False if the caller has run loops of other identities.
@@ -119,12 +133,15 @@ class Numbering:
         with self._lock:
             matched_prompt = self._prompts[own_digest]
             free = [each for each in self._list_free() if each.prompt == matched_prompt and fits_times(each)]
+            same = next((each for each in free if not each.list_other(inputs)), None)
+            free = free if same is None else [each for each in free if each.inputs == same.inputs]
             with_same_dates = [each for each in free if each.digests.dates == dates]
             candidates = with_same_dates or free
             seat = candidates[0] if candidates else self._add(matched_prompt)
             seat.is_taken = True
         try:
             if not candidates:
+                seat.inputs = "" if inputs is None else inputs.digests
                 await self._save(run, driver, seat, prompt, times)
         except BaseException:
             seat.is_taken = False
@@ -146,6 +163,10 @@ class Numbering:
         """Return whether a person has confirmed that a loop with another prompt is the same work as this seat's."""
         return any(each.is_withdrawn and each.replaces == seat.number for each in list(self._seats))
 
+    async def has_seats(self, run: RunState, driver: Driver) -> bool:
+        await self._load(run, driver)
+        return bool(self._seats)
+
     async def list_free(self, run: RunState, driver: Driver) -> list[Seat]:
         await self._load(run, driver)
         return self._list_free()
@@ -158,7 +179,7 @@ class Numbering:
         replaced = {each.replaces for each in self._seats if each.is_taken}
         for_other_times = [each for each in self._list_free() if each.prompt == prompt]
         left = (each.number for each in for_other_times + self._list_unclaimed() if each.number not in replaced)
-        seat = Seat(len(self._seats), prompt, replaces=next(left, None))
+        seat = Seat(len(self._seats), prompt, replaces=next(left, None), is_new=True)
         self._seats.append(seat)
         return seat
 
@@ -231,6 +252,8 @@ class Numbering:
         if times[0 if prompt.is_agent_new else 1]["moments"]:
             seat.times = times
             await self._fact(run, seat, "times", times).run(driver)
+        if seat.inputs:
+            await self._fact(run, seat, "dependencies", seat.inputs).run(driver)
         await self._step(run, self._start_key(run, seat.number), seat.prompt).run(driver)
 
     async def _load(self, run: RunState, driver: Driver) -> None:
@@ -266,6 +289,8 @@ class Numbering:
         seat = Seat(number, prompt)
         if not prompt:  # A loop with a key stores an empty prompt, and nothing else.
             return seat
+        inputs = await self._fact(run, seat, "dependencies").load(driver)
+        seat.inputs = "" if inputs is MISSING else inputs
         stored = await self._fact(run, seat, "input").load(driver)
         if stored is not MISSING:
             seat.token, seat.replaces, *digests = stored
@@ -289,7 +314,7 @@ class Numbering:
         return run.key(f"loop-{self._identity}-{number}")
 
     def _fact(self, run: RunState, seat: Seat, name: str, value: object = None) -> Step:
-        """Return the step that stores a seat's "input", its "times" or its "end"."""
+        """Return the step that stores a seat's "input", its "times", its "dependencies" or its "end"."""
         # The key includes the prompt: after a crash before the seat is stored, another prompt can get its number.
         return self._step(run, f"{self._start_key(run, seat.number)}-{name}-{seat.prompt[:8]}", value)
 

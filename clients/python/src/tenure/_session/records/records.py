@@ -15,8 +15,7 @@ from typing import Any
 
 from tenure._base import errors
 from tenure._base.durations import Seconds, parse_milliseconds, resolve_timeout, seconds
-from tenure._base.fingerprint import find_difference
-from tenure._base.fingerprint import fingerprint as fingerprint_of
+from tenure._base.fingerprint import OLDER_BYTES_MAX, Fingerprint
 from tenure._base.names import normalize_name
 from tenure._base.runtime.loop import IOThread
 from tenure._session.connection.connection import WAIT_MAX, Connection
@@ -110,8 +109,9 @@ async def begin_record(
     if on_owner_loss not in OWNER_LOSS:
         raise errors.InvalidArgument("on_owner_loss must be 'retry' or 'unknown'", facts={"field": "on_owner_loss"})
     if fingerprint is None:
-        fingerprint = fingerprint_of(payload, exclude) if payload is not None else b""
-    sent_fingerprint = fingerprint
+        fingerprint = Fingerprint.of_payload(payload, exclude) if payload is not None else b""
+    wanted = fingerprint if isinstance(fingerprint, Fingerprint) else Fingerprint(fingerprint)
+    sent_fingerprint = bytes(wanted)
     response_timeout = resolve_timeout(timeout, connection.options.timeout)
     key = normalize_name(key, "key")
     # Treat a negative wait as 0. A caller that passes its remaining time may be slightly past its deadline.
@@ -178,10 +178,16 @@ async def begin_record(
                     BEGIN, request, timeout=time_left, session=session, accept=accept, undo=undo
                 )
             except errors.RecordMismatch:
-                stored = await _find_matching(connection, key, fingerprint, response_timeout)
+                stored = await _find_matching(connection, key, wanted, response_timeout)
                 if stored is None or stored == sent_fingerprint:
                     raise
                 sent_fingerprint = stored
+            except errors.InvalidArgument as error:
+                # A cluster below feature level 11 has no space for the names at the end of a call's fingerprint.
+                has_names = isinstance(fingerprint, Fingerprint) and len(sent_fingerprint) > OLDER_BYTES_MAX
+                if not has_names or error.facts.get("field") != "fingerprint":
+                    raise
+                sent_fingerprint = sent_fingerprint[:OLDER_BYTES_MAX]
     finally:
         _pass_to_attempt(opened, result)
     if not isinstance(result, Attempt):
@@ -189,11 +195,8 @@ async def begin_record(
     return await _apply_admission(result, admitted, on_owner_loss)
 
 
-async def _find_matching(connection: Connection, key: str, wanted: bytes, timeout: float) -> bytes | None:
-    """Return the record's fingerprint if it stands for the same call, or None if it has another payload.
-
-    The cluster compares all bytes, although some parts may be missing. Raises RecordMismatch for another caller.
-    """
+async def _find_matching(connection: Connection, key: str, wanted: Fingerprint, timeout: float) -> bytes | None:
+    """Return the record's fingerprint if it stands for the same work, or None if it is gone. Raises RecordMismatch."""
     if not wanted:
         return None
     try:
@@ -201,14 +204,9 @@ async def _find_matching(connection: Connection, key: str, wanted: bytes, timeou
     except errors.NotFound:
         return None
     stored: bytes = found.record.fingerprint
-    difference = find_difference(stored, wanted)
-    if difference in ("function", "object"):
-        message = (
-            f"the key {key!r} was used before, with the same arguments but by another {difference}. Give each piece "
-            "of work its own key. If it is the same work, pass payload= a function that returns the arguments by name"
-        )
+    if message := wanted.explain_difference(key, stored):
         raise errors.RecordMismatch(message, reason="RECORD_MISMATCH", facts={"key": key}) from None
-    return None if difference else stored
+    return stored
 
 
 def _pass_to_attempt(opened: OpenKey, result: BeginResult | None) -> None:

@@ -339,7 +339,7 @@ class Occurrence:
         call = current_call.get()
         if call is not None and call.inputs is not None:
             other = call.inputs.list_other(self._asked.setdefault(call.key, call.inputs.digests))
-            if names := [each for each in other if each.partition(".")[0] not in call.inputs.arguments.values]:
+            if names := [each for each in other if each.partition(".")[0] not in call.inputs.sources.arguments]:
                 return self._excuse(call, names, "hold")
         return self.trial is not None and self.trial.is_approved
 
@@ -361,7 +361,7 @@ class Occurrence:
         earlier_attempts = token - 1  # Fencing tokens count the attempts from 1.
         day = earlier_attempts if self._fixed_day is None else self._fixed_day
         wall_clock.ahead_s.set(day * wall_clock.BETWEEN_ATTEMPTS_S)
-        self._loop.set_time(time.monotonic())  # The client recognizes that clock's values among inputs.
+        self._loop.set_time(time.monotonic())
         SpawnTracker().enter()
         enter(view if is_async(self._job.handler) else SyncRun.of(view))
         exits.guard_tasks(functools.partial(state_of(view).rejections.setdefault, ""))

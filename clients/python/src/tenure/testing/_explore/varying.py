@@ -17,24 +17,30 @@ import os
 import re
 import socket
 import tempfile
+import time
 from collections import defaultdict
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass, field
+from datetime import datetime
 from types import CodeType
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
+from tenure._base.credentials import MASK, has_secret, is_credential
 from tenure._durable.calls import Call
-from tenure._durable.explanations import advise_varies
+from tenure._durable.input_advice import advise_varies
 from tenure._durable.inputs import Inputs
-from tenure._durable.restoring.switched_fields import name_input
+from tenure._durable.restoring.input_changes import name_changed
 from tenure._inspection.changes.stored import detach
 from tenure._inspection.identity.arguments import exactly
+from tenure._inspection.identity.input_values import show_copy
 
 DIFFERS = "differs"
 IS_LOST = "lacks the call's change"
 OTHERWISE = "Otherwise, take each such value from a step, and return data instead of changing it."
 PROSE_WORDS_MIN = 3
+RECENT_S = 3_600
+UPTIME_DIGITS_MIN = 4
 _WORD = re.compile(r"\w[\w-]*")
 _RANDOM_ID = re.compile(r"(?=[0-9]*[a-f])(?=[a-f]*[0-9])[0-9a-f]{8}|[0-9a-f]{8}(-[0-9a-f]{4}){3}")
 
@@ -47,7 +53,7 @@ class SeenCall(NamedTuple):
 
 def read_identity(call: Call, arguments: object) -> dict[str, object]:
     """Return the arguments that identify a decorated function's call, if they are plain data."""
-    has_key = call.inputs is not None and bool(call.inputs.arguments.positions)
+    has_key = call.inputs is not None and call.inputs.sources.has_key
     with suppress(Exception):
         if call.site and not has_key and isinstance(arguments, functools.partial):
             named = inspect.signature(arguments.func).bind(*arguments.args, **arguments.keywords).arguments
@@ -80,11 +86,13 @@ class _Function:
 
     def advise(self) -> str:
         """Return advice with the complete option, which includes the names that it already has."""
-        names = sorted({*self.found, *self.suspected, *(self.inputs.excused if self.inputs else ())})
+        names = sorted({*self.found, *self.suspected, *(self.inputs.sources.varies if self.inputs else ())})
         key = self.find_key(names)
         if key is None:
             return "Take each such value from a step."
-        return f"If that is harmless, {advise_varies(names, self.inputs.decorator if self.inputs else '', key)}."
+        return (
+            f"If that is harmless, {advise_varies(names, self.inputs.sources.decorator if self.inputs else '', key)}."
+        )
 
 
 class Varying:
@@ -107,15 +115,15 @@ class Varying:
         call, _, identity = seen
         result, changes = detach(stored)
         function = self.functions[call.name]
-        function.inputs = inputs = call.inputs or function.inputs
+        function.inputs = call.inputs or function.inputs
         function.identities.append(identity)
         # A later occurrence runs its steps again, and then meets an effect with job scope.
         known = self._given if call.has_job_scope else self._given | self._stored
-        values = (identity if call.is_effect else {}) | (call.inputs.describe_further(()) if call.inputs else {})
-        function.suspected |= {name: why for name, data in values.items() if (why := _suspect(data, known))}
-        for name in map(name_input, changes.switched if changes else ()):
-            if inputs is not None and inputs.counts(name, is_inside=True):
-                function.suspected[name] = f"{IS_LOST} in a new process"
+        values = (identity if call.is_effect else {}) | dict(
+            _list_fields(show_copy(call.inputs.copy) if call.inputs else {})
+        )
+        function.suspected |= {name: why for name, data in values.items() if (why := _suspect(name, data, known))}
+        function.suspected |= dict.fromkeys(name_changed(changes), f"{IS_LOST} in a new process")
         with suppress(ValueError):
             self._stored |= _list_words(_list_texts(json.loads(result)))
 
@@ -136,10 +144,34 @@ class Varying:
                 yield f'Note: in production, "{name}" may be held or run again, as {each.explain()}. {each.advise()}'
 
 
-def _suspect(data: object, known: set[str]) -> str:
+def _list_fields(fields: Any, prefix: str = "") -> Iterator[tuple[str, object]]:
+    for name, each in fields.items():
+        if type(each) is dict and all(map(str.isidentifier, each)):
+            yield from _list_fields(each, f"{prefix}{name}.")
+        else:
+            yield prefix + name, each
+
+
+def _is_now(text: str) -> bool:
+    """Return whether a text is a time of the last hour: in ISO form, or in seconds or milliseconds."""
+    now = time.time()
+    with suppress(ValueError):
+        return len(text) > len("2027-01-01") and 0 <= now - datetime.fromisoformat(text).timestamp() < RECENT_S
+    with suppress(ValueError):
+        is_uptime = len(text.partition(".")[2]) > UPTIME_DIGITS_MIN and 0 <= time.monotonic() - float(text) < RECENT_S
+        return is_uptime or any(0 <= now - float(text) / unit < RECENT_S for unit in (1, 1000))
+    return False
+
+
+def _suspect(name: str, data: object, known: set[str]) -> str:
     """Return why a value may differ in production, or "". The ``known`` words are the same in every attempt."""
     for text in _list_texts(data):
         words = _list_words([text]) - known
+        is_credential_text = is_credential(name.rpartition(".")[2]) and isinstance(data, str) and bool(words)
+        if is_credential_text or text == MASK or has_secret(text):
+            return "is a credential, which may be rotated"
+        if words and _is_now(text):
+            return "is a time from the clock"
         if words and text.startswith(tempfile.gettempdir() + os.sep) and "pytest-of-" not in text:
             return "is a temporary path"
         if any(f"-{each}-" in f"-{word}-" for word in words for each in (os.getpid(), socket.gethostname())):

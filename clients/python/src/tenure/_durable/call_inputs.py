@@ -1,0 +1,31 @@
+"""The inputs of a step, an effect or a loop, beside the digests that release 0.10.0 has of them."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection
+
+from tenure._durable.inputs import Inputs, Sources, is_present_form, is_within
+from tenure._durable.older_inputs import OlderArguments, OlderInputs
+from tenure._inspection.identity.hashing import Conversations
+
+
+class CallInputs(Inputs):
+    def __init__(
+        self,
+        sources: Sources,
+        arguments: OlderArguments,
+        is_restored: Callable[[object], bool],
+        conversations: Conversations,
+        age_s: float,
+    ) -> None:
+        super().__init__(sources, is_restored, conversations)
+        self.older = OlderInputs(sources, arguments, is_restored, conversations, age_s)
+
+    def encode(self, changed: Collection[str] = ()) -> str:
+        """Return the stored form, after a call that has changed these inputs."""
+        return self.digests + self.older.encode(changed)
+
+    def list_other(self, recorded: str, changed: Collection[str] = ()) -> list[str]:
+        if not recorded or is_present_form(recorded):
+            return super().list_other(recorded, changed)
+        return [name for name in self.older.list_other(recorded) if not is_within(name, self.reader.exempt)]
