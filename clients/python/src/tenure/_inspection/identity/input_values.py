@@ -22,15 +22,16 @@ from typing import Any
 from tenure._base.credentials import MASK
 from tenure._base.fingerprint import OWN_FORM
 from tenure._inspection.changes.checksums import MEMORY_FILES
+from tenure._inspection.changes.objects import COLLECTIONS
 from tenure._inspection.class_marks import Kind, kind_of
 from tenure._inspection.codec.loaded_classes import derives
 from tenure._inspection.databases.lazy_values import name_row, own_dict
 from tenure._inspection.identity.input_parts import CLASS, TAG, Undeclared, split, split_object
 
-# A deep object with more objects than this inside it is copied once, as a digest. A graph would otherwise be unfolded
-# along all of its paths.
-UNFOLDED_MAX = 100
-UNFOLDED_DEPTH = 8
+# An object with more values than this is copied once, as a digest, if it is deep or inside a collection. A graph would
+# otherwise be unfolded along all of its paths.
+UNFOLDED_MAX = 300
+UNFOLDED_DEPTH = 4
 _ONLY_TEXT = frozenset({str})
 dump = json.JSONEncoder(sort_keys=True, separators=(",", ":")).encode
 
@@ -47,9 +48,9 @@ class Reader:
     def __init__(self, varies: Collection[str] = (), is_restored: Callable[[object], bool] = lambda _: False) -> None:
         self._varies = varies
         self._is_restored = is_restored
-        self._open: dict[int, int] = {}  # the depths of the enclosing values, by their ids
+        self._open: dict[int, tuple[int, type]] = {}  # the depths and classes of the enclosing values, by their ids
         self._folded: dict[int, tuple[object, object]] = {}  # Each object is kept, so that its id is not used again.
-        self._count = 0  # of the objects that are unfolded
+        self._count = 0  # of the values that are unfolded
         self.undeclared: dict[str, tuple[type, str]] = {}  # each with the error that reading it has raised, if any
         self.exempt: set[str] = set()  # the fields that ``varies`` names, or that hold a resource
         self.empty: set[str] = set()  # the fields of objects that are None
@@ -68,8 +69,8 @@ class Reader:
         if self._is_exempt(value):
             return None
         if id(value) in self._open:
-            return [TAG, "cycle", len(self._open) - self._open[id(value)]]
-        self._open[id(value)] = len(self._open)
+            return [TAG, "cycle", len(self._open) - self._open[id(value)][0]]
+        self._open[id(value)] = (len(self._open), cls)
         try:
             return self._read_parts(value, name)
         except Exception as error:  # A library's value or a lazy object can raise anything.
@@ -91,24 +92,29 @@ class Reader:
         # Each collection is copied in one operation first, because another thread may be changing it.
         cls = type(value)
         if cls is list or cls is tuple:
+            self._count += len(value)
             return [each if type(each) in OWN_FORM else self.read(each, name) for each in tuple(value)]
         if cls is dict and "configurable" not in value:
             return self._read_dict(value.copy(), name)
         if cls is set:
+            self._count += len(value)
             return [TAG, "set", *sorted((self.read(each, name) for each in tuple(value)), key=dump)]
         if id(value) in self._folded:
             return self._folded[id(value)][1]
         before = self._count
-        self._count += 1
         parts = self._split_row(value, name) or split(value)
         copy = self._read_dict(parts, name) if type(parts) is dict else self.read(parts, name)
-        if self._count - before > UNFOLDED_MAX and len(self._open) > UNFOLDED_DEPTH:
-            self._count = before + 1
+        if self._count - before > UNFOLDED_MAX and self._is_deep():
+            self._count = before
             copy = [TAG, "digest", digest_copy(copy)]
             self._folded[id(value)] = (value, copy)
         return copy
 
+    def _is_deep(self) -> bool:
+        return len(self._open) > UNFOLDED_DEPTH or any(cls in COLLECTIONS for _, cls in self._open.values())
+
     def _read_dict(self, entries: dict[Any, Any], name: str) -> object:
+        self._count += len(entries)
         if not _ONLY_TEXT.issuperset(map(type, entries)):
             return [TAG, "dict", *sorted((self.read(each, name) for each in entries.items()), key=dump)]
         if not self._varies and CLASS not in entries and OWN_FORM.issuperset(map(type, entries.values())):
