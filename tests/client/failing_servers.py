@@ -14,6 +14,7 @@ from http.client import parse_headers
 from typing import Any
 
 import pytest
+import tenure
 
 # The timeout of a client whose server hangs. Other clients wait for PATIENCE, so a busy machine changes no outcome.
 TIMEOUT = 0.25
@@ -30,6 +31,7 @@ def error_of(call: Callable[[], object]) -> BaseException:
     return raised.value
 
 
+@tenure.resource
 class Server(socketserver.ThreadingTCPServer):
     """Answers each request with the next action of its script. The last action repeats."""
 

@@ -24,6 +24,12 @@ OPTIONS = {"owner": "a", "runbook_url": "https://wiki.example/a", "retry_initial
 ENDED = range(job_pb2.OCCURRENCE_STATE_SUCCEEDED, 100)
 
 
+@tenure.resource
+class Log(list):
+    """Records the calls of a function that is defined in a handler. A plain list would be one of its inputs."""
+
+
+@tenure.resource
 class Mail:
     """Accepts every email, unless ``faults`` has a list of answers for its recipient.
 
@@ -83,6 +89,7 @@ class Mail:
             self.server.server_close()
 
 
+@tenure.resource
 @dataclasses.dataclass
 class Job:
     client: tenure.Client
@@ -162,6 +169,7 @@ async def triggered_by_agent(agent, address, handler):
             yield job
 
 
+@tenure.resource
 class Async:
     """Tests write plain functions and an async handler. This style makes the functions async too."""
 

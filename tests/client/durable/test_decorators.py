@@ -88,7 +88,7 @@ async def test_each_repeated_step_call_has_its_own_result(start, style, key):
     numbers = itertools.count()
     seen = []
 
-    @style.step(key=key, varies="noise" if key else ())
+    @style.step(key=key, varies=["noise", "numbers"] if key else "numbers")
     def sample(prompt, noise):
         if (number := next(numbers)) == 1:
             raise ConnectionError
@@ -111,7 +111,7 @@ async def test_each_repeated_step_call_has_its_own_result(start, style, key):
 async def test_step_calls_are_numbered_per_enclosing_call(start, style):
     numbers = itertools.count()
     seen = []
-    sample = style.step(lambda: next(numbers))
+    sample = style.step(lambda: next(numbers), varies="numbers")
 
     @style.step
     async def ask(customer):
@@ -143,6 +143,7 @@ async def test_deferring_after_only_replayed_steps_logs_warning(start, style, ca
 
 @process
 async def test_method_effects_are_deduplicated_per_class_and_instance(address, mail):
+    @tenure.data
     class Channel:
         @tenure.effect
         def send(self, text):
@@ -151,6 +152,7 @@ async def test_method_effects_are_deduplicated_per_class_and_instance(address, m
     class Email(Channel):
         pass
 
+    @tenure.data
     class Sms:
         @tenure.effect
         def send(self, text):
@@ -191,6 +193,7 @@ async def test_method_effects_are_deduplicated_per_class_and_instance(address, m
     assert mail.received == ["Channel", "Email", "Sms", "ping", "1", "-1", "2", "-2"]
 
 
+@tenure.data
 class Account:
     def __init__(self, name):
         self.name = name
@@ -269,9 +272,9 @@ def two_classes():
         (changed_attribute, "key= that distinguishes"),
         (two_enums, "key= that distinguishes"),
         (two_classes, "key= that distinguishes"),
-        (lambda: Account("a").charge(object()), "Pass key="),
+        (lambda: Account("a").charge(object()), "compare cents (object)"),
         (lambda: Account("a").refund(None), "is None in this call"),
-        (lambda: tenure.step(lambda value: None)(object()), "Pass key="),
+        (lambda: tenure.step(lambda value: None)(object()), "give it a key="),
         (lambda: draft("ann"), "draft(...) was never awaited"),
         (lambda: notify("ann"), "notify(...) was never awaited"),
         (lambda: double(f"Dear {notify('ann')}"), "notify(...) was never awaited"),

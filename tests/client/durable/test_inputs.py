@@ -4,12 +4,12 @@ import asyncio
 import contextlib
 import dataclasses
 import datetime
-import email.policy
 import functools
 import gc
 import io
 import logging
 import os
+import re
 import time
 import types
 import uuid
@@ -21,6 +21,7 @@ import tenure
 import tenure.testing
 
 from tests.client.durable.support import (
+    Log,
     approve_all,
     asked,
     fail_first,
@@ -35,12 +36,13 @@ def play(style, handler, **given):
     return run_in_memory(style, handler, **{"attempts": 2} | given)
 
 
+@tenure.data
 class Person:
     def __init__(self, name):
         self.name = name
 
 
-class Model(pydantic.BaseModel):
+class Model(pydantic.BaseModel, extra="allow"):
     name: str
 
 
@@ -49,6 +51,16 @@ class Data:
     name: str
 
 
+@tenure.resource
+class Bank:
+    def ann(self):
+        pass
+
+    def bob(self):
+        pass
+
+
+BANK = Bank()
 HOLDERS = {
     "text": str,
     "object": Person,
@@ -63,7 +75,12 @@ HOLDERS = {
     "bytes": str.encode,
     "conversation": lambda name: [*[{"role": "user", "content": "x" * 500}] * 20, {"role": "user", "content": name}],
     "buffer": lambda name: io.BytesIO(name.encode()),
-    "email": lambda name: email.message_from_string(f"To: {name}\n\nHello", policy=email.policy.default),
+    "private field": lambda name: types.SimpleNamespace(_customer=name),
+    "credential": lambda name: types.SimpleNamespace(access_token=name),
+    "end of a long list": lambda name: [*range(300), name],
+    "float": lambda name: Person(ord(name[0]) / 8),
+    "extra field": lambda name: Model(name="", customer=name),
+    "method": lambda name: getattr(BANK, name),
     "function": lambda name: lambda: name,
     "partial": lambda name: functools.partial(print, name),
     "class": lambda name: dataclasses.make_dataclass(name, ["order"])(7),
@@ -103,7 +120,7 @@ WAYS = ["self", "key", "closure", "default", "inner function"]
 @pytest.mark.parametrize("holder", HOLDERS)
 @pytest.mark.parametrize("how", WAYS)
 def test_step_runs_again_for_another_customer(style, how, holder):
-    drafted = []
+    drafted = Log()
 
     async def handler(run):
         name = "ann" if run.attempt < 3 else "bob"
@@ -119,7 +136,7 @@ def test_step_runs_again_for_another_customer(style, how, holder):
 @pytest.mark.parametrize("holder", HOLDERS)
 @pytest.mark.parametrize("how", WAYS)
 def test_effect_is_held_for_another_customer(style, how, holder):
-    charged = []
+    charged = Log()
 
     async def handler(run):
         await carry(how, style.effect, lambda _: charged.append(0), HOLDERS[holder](names[run.attempt - 1]))()
@@ -134,7 +151,7 @@ def test_effect_is_held_for_another_customer(style, how, holder):
 @pytest.mark.parametrize("in_doubt", ["repeat", lambda *_: "found"], ids=["repeat", "lookup"])
 @pytest.mark.parametrize("how", WAYS)
 def test_crashed_try_is_not_continued_for_another_customer(style, how, in_doubt):
-    charged = []
+    charged = Log()
 
     async def handler(run):
         effect = functools.partial(style.effect, in_doubt=in_doubt)
@@ -212,7 +229,7 @@ CLOCKS = {
     "aware": lambda: datetime.datetime.now(datetime.UTC),
     "text": lambda: datetime.datetime.now(datetime.UTC).isoformat(),
     "seconds": time.time,
-    "milliseconds": lambda: time.time_ns() // 1_000_000,
+    "nanoseconds": time.time_ns,
     "monotonic": time.monotonic,
     "inside": lambda: {"at": [time.time()], "to": "ann"},
 }
@@ -220,11 +237,13 @@ CLOCKS = {
 
 @pytest.mark.parametrize("clock", CLOCKS)
 @pytest.mark.parametrize("how", ["self", "key", "closure"])
-def test_clock_value_may_differ(style, how, clock):
+def test_clock_value_differs_unless_varies_names_it(style, how, clock):
     async def handler(run):
-        await carry(how, style.effect, lambda _: None, CLOCKS[clock]())()
+        await carry(how, functools.partial(style.effect, varies=varies), lambda _: None, CLOCKS[clock]())()
         fail_first(run)
 
+    varies = ()
+    varies = re.search(r'varies="([\w.]+)"', play(style, handler).error)[1]
     assert play(style, handler).state == "succeeded"
 
 
@@ -238,16 +257,17 @@ def test_moved_appointment_is_held(style):
     assert play(style, handler).state == "held"
 
 
-@pytest.mark.parametrize(("how", "state"), [("self", "succeeded"), ("closure", "succeeded"), ("key", "held")])
-def test_credential_counts_only_as_an_argument(style, how, state):
+@pytest.mark.parametrize("how", ["self", "closure", "key"])
+def test_credential_counts_but_is_never_shown(style, how):
     async def handler(run):
         await carry(how, style.effect, lambda _: None, {"user": "ann", "password": f"hunter{run.attempt}"})()
         fail_first(run)
 
     ended = play(style, handler)
-    assert (ended.state, "hunter" in ended.error) == (state, False)
+    assert (ended.state, "hunter" in ended.error) == ("held", False)
 
 
+@tenure.data
 class Service:
     def __init__(self):
         self.worker = os.urandom(4).hex()
@@ -261,7 +281,7 @@ class Service:
     def connect(self):
         self.is_connected = True
 
-    @tenure.effect
+    @tenure.effect(varies=["self.worker", "self.last_run", "self.total", "self.is_connected"])
     def charge(self):
         if not self.is_connected:
             self.connect()
@@ -278,11 +298,12 @@ class Service:
 
 
 @pytest.mark.parametrize(("customers", "state"), [(["ann", "ann"], "succeeded"), (["ann", "bob"], "held")])
-def test_service_counts_only_by_switched_fields(customers, state):
+def test_long_lived_object_counts_by_its_other_fields(customers, state):
     assert tenure.testing.run(Service().serve, attempts=2, payload=customers).state == state
 
 
 def test_customer_in_a_dict_of_a_service_counts():
+    @tenure.data
     class Drafter:
         def __init__(self):
             self.context = {}
@@ -311,8 +332,8 @@ def test_argument_of_another_class_is_held_without_a_key(style):
     assert play(style, handler).state == "held"
 
 
-def test_callback_may_capture_older_variables(style):
-    seen = []
+def test_callback_may_capture_a_resource(style):
+    seen = Log()
     send = style.effect(lambda to, on_sent: on_sent(), name="send", key="to")
 
     async def handler(run):
@@ -323,14 +344,85 @@ def test_callback_may_capture_older_variables(style):
     assert play(style, handler).state == "succeeded"
 
 
-def test_last_object_in_a_queue_is_no_service():
-    queue = [Service(), Service()]
+@pytest.mark.parametrize("kind", ["step", "effect"])
+def test_function_from_before_the_run_counts_by_its_first_values(style, kind):
+    def create(customer):
+        calls = []
+        return calls, getattr(style, kind)(lambda: calls.append(customer), name="send")
 
-    def handler(run):
-        queue.pop(0).charge()
+    async def handler(run):
+        await sends[run.attempt - 1][1]()
         fail_first(run)
 
-    assert tenure.testing.run(handler, attempts=2).state == "held"
+    sends = [create("ann")] * 2
+    assert (play(style, handler).state, sends[0][0]) == ("succeeded", ["ann"])
+    sends = [create("ann"), create("bob")]
+    assert (play(style, handler).state, sends[1][0]) == (("held", []) if kind == "effect" else ("succeeded", ["bob"]))
+
+
+@pytest.mark.parametrize("kind", ["step", "effect"])
+@pytest.mark.parametrize("how", [*WAYS, "argument"])
+def test_undeclared_object_stops_the_call_and_its_fallback(style, how, kind):
+    done = Log()
+    decorate = getattr(style, kind)
+    fallback = style.effect(lambda: done.append("fallback"), name="fallback")
+
+    class Mailer:
+        password = "hunter2"
+
+    async def handler(run):
+        try:
+            if how == "argument":
+                await decorate(lambda mailer: done.append("call"), name="x")(Mailer())
+            else:
+                await carry(how, decorate, lambda _: done.append("call"), Mailer())()
+        except tenure.UnsupportedType:
+            await fallback()
+        fail_first(run)
+
+    ended = play(style, handler)
+    assert ended.state != "succeeded" and done == []
+    assert "add tenure.data(Mailer)" in ended.error and "add tenure.resource(Mailer)" in ended.error
+    for mark in (tenure.data, tenure.resource):
+        mark(Mailer)
+        assert play(style, handler).state == "succeeded"
+    assert done == ["call", "call"]
+
+
+@pytest.mark.parametrize("remedy", ["varies", "resource", "none"])
+def test_field_of_a_dataclass_need_not_identify_a_call(style, remedy):
+    sent = Log()
+
+    @dataclasses.dataclass
+    class Mailer:
+        token: int
+
+        @style.effect(varies="self.token" if remedy == "varies" else ())
+        def send(self, to):
+            sent.append(to)
+
+    async def handler(run):
+        await Mailer(run.attempt).send("ann")
+        fail_first(run)
+
+    if remedy == "resource":
+        tenure.resource(Mailer)
+    assert (play(style, handler).state, sent) == ("held" if remedy == "none" else "succeeded", ["ann"])
+
+
+def test_variable_that_holds_another_function_counts(style):
+    def refund():
+        pass
+
+    def charge():
+        pass
+
+    async def handler(run):
+        action = refund if run.attempt == 1 else charge
+        await style.effect(lambda: [action()], name="act")()
+        fail_first(run)
+
+    assert 'varies="action"' in play(style, handler).error
 
 
 @pytest.mark.parametrize("varies", [False, True])
@@ -429,13 +521,16 @@ async def test_later_occurrence_needs_the_same_inputs(start, style, first, amoun
 
 
 @pytest.mark.process
-@pytest.mark.parametrize("how", ["closure", "self"])
-async def test_changed_input_needs_another_approval(start, style, how):
-    refunded = []
+@pytest.mark.parametrize("field", ["name", "_amount", "api_key"])
+@pytest.mark.parametrize("how", ["closure", "self", "key"])
+async def test_changed_input_needs_another_approval(start, style, how, field):
+    refunded = Log()
 
     async def handler(run):
         effect = functools.partial(style.effect, approval=True)
-        await carry(how, effect, lambda order: refunded.append(order.name), Person(amount))()
+        order = Person("ann")
+        setattr(order, field, amount)
+        await carry(how, effect, lambda order: refunded.append(getattr(order, field)), order)()
 
     amount = 20
     async with start(handler) as job:
@@ -460,7 +555,6 @@ def test_only_the_field_that_the_call_changes_may_be_reloaded(style, how, holder
     async def handler(run):
         account = Person("ann" if run.attempt == 1 else second)
         account.balance = table["balance"]
-        account.loaded_at = time.time()
         await carry(how, style.effect, pay, vars(account) if holder == "dict" else account)()
         assert account.balance == 90
         fail_first(run)
@@ -470,16 +564,17 @@ def test_only_the_field_that_the_call_changes_may_be_reloaded(style, how, holder
     assert "balance" not in ended.error
 
 
+@pytest.mark.parametrize(("varies", "state"), [((), "held"), ("progress", "succeeded")])
 @pytest.mark.parametrize("kind", [tenure.step, tenure.effect])
-async def test_change_of_another_task_is_not_lost(kind):
-    sent = []
+async def test_change_of_another_task_during_the_call_counts(kind, varies, state):
+    sent = Log()
 
     async def handler(run):
         progress = 0
         has_started = asyncio.Event()
         has_counted = asyncio.Event()
 
-        @kind
+        @kind(varies=varies)
         async def send():
             has_started.set()
             await has_counted.wait()
@@ -497,7 +592,7 @@ async def test_change_of_another_task_is_not_lost(kind):
         await counting
         fail_first(run)
 
-    assert ((await tenure.testing.run(handler, attempts=2)).state, sent) == ("succeeded", [1])
+    assert ((await tenure.testing.run(handler, attempts=2)).state, sent) == (state, [1])
 
 
 @pytest.mark.parametrize(("varies", "state"), [((), "held"), ("done", "succeeded")])
@@ -534,6 +629,7 @@ def test_regenerated_password_is_never_mailed(style, where, is_stored):
     assert len(accounts) == 1 and "hunter" not in ended.error
 
 
+@tenure.data
 class Outbox:
     def __init__(self):
         self.sent = []

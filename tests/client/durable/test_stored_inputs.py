@@ -7,7 +7,7 @@ import pytest
 import tenure
 from tenure._session.records.attempts import RESULT_BYTES_MAX
 
-from tests.client.durable.support import fail_first, wait_for_doubts, wait_for_successes
+from tests.client.durable.support import Log, fail_first, wait_for_doubts, wait_for_successes
 from tests.client.durable.test_inputs import carry
 
 pytestmark = pytest.mark.process
@@ -25,7 +25,7 @@ async def assert_held_unless_equal(job, second):
 @CUSTOMERS
 @pytest.mark.parametrize("how", ["self", "key", "closure"])
 async def test_result_answers_only_its_customer(start, style, how, second):
-    charged = []
+    charged = Log()
 
     def charge(name):
         charged.append(name)
@@ -45,7 +45,7 @@ async def test_result_answers_only_its_customer(start, style, how, second):
 @pytest.mark.parametrize("is_caught", [False, True])
 @pytest.mark.parametrize("how", ["self", "key", "closure"])
 async def test_timeout_is_repeated_only_for_its_customer(start, style, how, is_caught, second):
-    charged = []
+    charged = Log()
 
     def charge(name):
         charged.append(name)
@@ -65,7 +65,7 @@ async def test_timeout_is_repeated_only_for_its_customer(start, style, how, is_c
 @CUSTOMERS
 @pytest.mark.parametrize("how", ["self", "closure"])
 async def test_later_occurrence_gets_only_its_customers_result(start, style, how, second):
-    charged = []
+    charged = Log()
     names = ["ann", second]
 
     def decorate(function, **options):

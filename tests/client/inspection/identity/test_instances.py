@@ -50,25 +50,3 @@ def test_credentials_and_clients_are_left_out():
         "api_key": "***",
         "card_token": "visa",
     }
-
-
-def test_tally_counts_only_if_it_can_be_read():
-    @dataclasses.dataclass
-    class Cart:
-        total: int = 0
-        clicks: int = 0
-
-        def add(self, usd):
-            self.total += usd
-            self.clicks += 1
-
-        @property
-        def price(self):
-            return self.total
-
-    class SharedCart(Cart):
-        def order(self, shop):
-            shop.order(self)
-
-    assert public_attributes(Cart()).keys() == {"total"}
-    assert public_attributes(SharedCart()).keys() == {"total", "clicks"}

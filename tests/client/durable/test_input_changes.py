@@ -1,4 +1,4 @@
-"""Public plain data that an effect changes in its object holds a replay that loses it."""
+"""A change that an effect makes to its object holds a replay that lacks it."""
 
 import asyncio
 import collections
@@ -8,9 +8,8 @@ import dataclasses
 import datetime
 import decimal
 import enum
-import functools
-import itertools
 import pathlib
+import re
 import smtplib
 import types
 
@@ -23,11 +22,10 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from tenure._base.runtime.host_process.waits import waits_for_lock
 from tenure._durable.journal.handling import list_handled_in_task
-from tenure._durable.restoring import call_changes, switched_fields
-from tenure._inspection.changes.digests import digest_data
+from tenure._durable.restoring import call_changes
 from tenure._inspection.changes.stored import Stored
 
-from tests.client.durable.support import Async, fail_first
+from tests.client.durable.support import Async, Log, fail_first
 from tests.client.models.loops.test_state import Kind, run_agent
 from tests.client.models.loops.test_state_holds import play, twice
 
@@ -35,6 +33,7 @@ LOST = "which a replay does not restore"
 Status = enum.Enum("Status", "OPEN PAID")
 
 
+@tenure.data
 class Order:
     def __init__(self, paid):
         self.paid = paid
@@ -61,7 +60,7 @@ async def test_only_a_lost_field_is_held(start, style, old, new):
         async with start(handler) as job:
             if "lost" in how:
                 why = (await job.doubt()).error
-                assert f"has changed {'self.paid' if how == 'lost' else 'order'}, {LOST}" in why
+                assert f"has changed {'self' if how == 'lost' else 'order'}.paid, {LOST}" in why
                 assert "assign it outside the call" in why
                 await job.settle(happened=True)
             await job.reaches("SUCCEEDED")
@@ -96,7 +95,6 @@ Login = collections.namedtuple("Login", "user password")
 @dataclasses.dataclass(slots=True)
 class Line:
     count: int = 0
-    created: object = dataclasses.field(default_factory=lambda: datetime.datetime.now(datetime.UTC))
 
 
 class Address(pydantic.BaseModel):
@@ -104,6 +102,7 @@ class Address(pydantic.BaseModel):
     password: str = "hunter1"
 
 
+@tenure.data
 class Shop:
     """An application's class, although it looks like a client."""
 
@@ -168,10 +167,7 @@ REPORTED = [
     "s.catalog.append(1)",
     "s.login = s.login._replace(user='bob')",
 ]
-EXEMPT = [
-    "s.total += 0",
-    "s.items = list(s.items)",
-    "s.price += 0",
+REPORTED += [
     "s._seen.append(1)",
     "s.order._tries = 1",
     "s.api_key = 'hunter2'",
@@ -179,15 +175,20 @@ EXEMPT = [
     "s.book['token'] = 'hunter2'",
     "s.book['password'] = 'hunter2'",
     "s.address.password = 'hunter2'",
-    "s.login = s.login._replace(password='hunter2')",
     "s.headers[0] = ('Authorization', 'hunter2')",
     "s.url = 'postgres://ann:hunter2@db'",
+    "s.catalog[4_000] = 0",
+]
+EXEMPT = [
+    "s.total += 0",
+    "s.total = 0.0",
+    "s.items = list(s.items)",
+    "s.price += 0",
     "s.http.max_redirects += 1",
     "s.smtp.does_esmtp = True",
     "s.empty = s.http",
-    "s.empty = print",
+    "s.new = s.http",
     "s.http = None",
-    "s.clients['mail'] = s.smtp",
 ]
 
 
@@ -206,13 +207,13 @@ def as_method(style, cls, change):
 
 @pytest.fixture
 def stored(monkeypatch):
-    """Return the list that gets the switched fields of each result."""
+    """Return the list that gets the stored changes of each result."""
     found = []
     attach = call_changes.attach
 
     def spy(result, changes):
         if changes:
-            found.append(Stored.decode(changes).switched)
+            found.append(Stored.decode(changes).changes)
         return attach(result, changes)
 
     monkeypatch.setattr(call_changes, "attach", spy)
@@ -223,8 +224,8 @@ def stored(monkeypatch):
 @pytest.mark.parametrize("code", REPORTED)
 async def test_lost_change_is_held(style, code, caplog, stored):
     cls = as_method(style, Shop, running(code))
-    field = "".join(itertools.takewhile(str.isalpha, code.partition("s.")[2]))
-    assert f"has changed self.{field}, {LOST}" in await play(style.handler(twice(lambda _: cls().pay())))
+    field = re.search(r"s\.(\w+)", code)[1]
+    assert re.search(rf"has changed self\.{field}\b.*, {LOST}", await play(style.handler(twice(lambda _: cls().pay()))))
     assert "hunter" not in caplog.text + repr(stored)
 
 
@@ -244,13 +245,14 @@ async def test_reloaded_object_is_not_held(code):
 
 @pytest.mark.gate
 @pytest.mark.parametrize("code", EXEMPT)
-async def test_secrets_clients_and_private_fields_are_exempt(style, code, caplog, stored):
+async def test_resources_and_equal_values_are_no_change(style, code, caplog, stored):
     cls = as_method(style, Shop, running(code))
     assert not await play(style.handler(twice(lambda _: cls().pay())))
     assert "has changed" not in caplog.text
     assert not any(stored)
 
 
+@tenure.data
 class Slots:
     __slots__ = ("count",)
 
@@ -285,41 +287,8 @@ async def test_library_client_as_self_is_exempt(caplog):
     assert "has changed" not in caplog.text
 
 
-@pytest.mark.parametrize("where", ["slice", "task", "thread"])
-async def test_change_of_another_task_is_not_reported(where, caplog):
-    async def work(run):
-        has_started = asyncio.Event()
-        has_counted = asyncio.Event()
-
-        async def add(shop):
-            has_started.set()
-            await has_counted.wait()
-            pay = functools.partial(running("s.total += 10"), shop)
-            if where == "slice":
-                pay()
-            else:
-                await (asyncio.to_thread(pay) if where == "thread" else asyncio.create_task(later(pay)))
-
-        async def later(pay):
-            pay()
-
-        async def count():
-            await has_started.wait()
-            shop.line.count += 1
-            has_counted.set()
-
-        shop = as_method(Async(), Shop, add)()
-        counting = asyncio.create_task(count())
-        await shop.pay()
-        has_started.set()
-        await counting
-
-    assert f"has changed self.total, {LOST}" in await play(twice(work))
-    assert "self.line" not in caplog.text
-
-
 async def test_watched_effect_still_shows_its_except_block_and_its_lock():
-    seen = []
+    seen = Log()
 
     async def pay(_):
         lock = asyncio.Semaphore(0)
@@ -359,7 +328,7 @@ async def test_state_of_a_loop_is_restored_and_not_reported(caplog):
     cls = as_method(Async(), Order, running("s.paid.count += 1"))
 
     async def work(_):
-        line = Line(created=None)
+        line = Line()
 
         async def tool(_):
             await cls(line).pay()
@@ -372,41 +341,22 @@ async def test_state_of_a_loop_is_restored_and_not_reported(caplog):
 
 
 @pytest.mark.gate
-@pytest.mark.parametrize("is_service", [True, False])
-async def test_only_a_change_that_counts_may_cost_the_result(is_service):
-    rows = [[]] * 200_000  # They take much more space beside stored changes.
-    cls = as_method(Async(), Shop, lambda shop: running("s.total += 1")(shop) or rows)
-    service = cls()
+@pytest.mark.parametrize("varies", ["self.total", ()])
+async def test_only_a_change_that_counts_may_cost_the_result(varies):
+    @tenure.data
+    class Export:
+        total = 0
+
+        @tenure.effect(varies=varies)
+        async def export(self):
+            self.total += 1
+            return [[]] * 200_000  # They take much more space beside stored changes.
 
     async def work(_):
-        assert await (service if is_service else cls()).pay() == rows
+        assert len(await Export().export()) == 200_000
 
     ended = await tenure.testing.run(twice(work), attempts=2)
-    assert ended.state == "succeeded" if is_service else "a replay lacks its result" in ended.error
-
-
-@pytest.mark.parametrize("old", [False, "open", Status.OPEN])
-async def test_flag_is_stored_as_earlier_releases_store_it(old, stored):
-    cls = as_method(Async(), Order, running("s.paid = 'paid'"))
-    assert LOST in await play(twice(lambda _: cls(old).pay()))
-    assert stored == [{"paid": digest_data(old)}]
-
-
-@pytest.mark.gate
-async def test_work_for_a_large_object_is_bounded(monkeypatch):
-    read = []
-    read_items = switched_fields._read_items
-    monkeypatch.setattr(switched_fields, "_read_items", lambda each: read.append(len(each)) or read_items(each))
-
-    async def pay(order):
-        for _ in range(1_000):
-            await asyncio.sleep(0)
-        order.paid.append([])
-
-    cls = as_method(Async(), Order, pay)
-    why = await play(twice(lambda _: cls([list(range(100)) for _ in range(1_000)]).pay()))
-    assert f"has changed self.paid, {LOST}" in why
-    assert sum(read) < 2 * switched_fields.COMPARED_MAX
+    assert ended.state == "succeeded" if varies else "a replay lacks its result" in ended.error
 
 
 DATA = st.recursive(
