@@ -23,6 +23,7 @@ import tenure
 from examples.ledger import Ledger, StaleTokenError, Writer
 
 
+@tenure.resource  # It differs on every replica, and only the arguments of its steps say which work they are.
 class DigestAgent:
     """The job handlers, and a log of what they did."""
 

@@ -24,6 +24,7 @@ import tenure
 from examples.ledger import Ledger, Posting, StaleTokenError, Writer
 
 
+@tenure.resource  # It differs on every replica, and only the arguments of `process` say which work that is.
 class InboxAgent:
     def __init__(self, options: argparse.Namespace, history: TextIO) -> None:
         self.options = options

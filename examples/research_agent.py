@@ -23,6 +23,7 @@ ANSWER_TOKENS = 60
 TEMPLATE_TOKENS = 40  # the server wraps the question in its chat template
 
 
+@tenure.resource  # Its fields are settings, which a deploy may change.
 @dataclass
 class Researcher:
     agent: tenure.Agent

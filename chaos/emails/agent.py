@@ -31,6 +31,7 @@ log = logging.getLogger("newsletter")
 http = urllib.request.build_opener(urllib.request.ProxyHandler({}))
 
 
+@tenure.resource
 class Mailer:
     """The calls to the model server and the mail server. The TypeScript agents use the same names for them."""
 

@@ -23,7 +23,7 @@ SUBMODULES = ("testing", "metering", "providers", "postgres", "redis", "temporal
 # The sections of the first page. An export that is not here goes to the low-level page.
 MAIN = {
     "Agents and runs": "Agent Run SyncRun JobOptions OccurrenceInfo",
-    "Steps and effects": "step effect",
+    "Steps and effects": "step effect data resource",
     "Leases": "Lease SyncLease",
     "Exceptions to raise": "Retry NotNow Permanent NotDone",
     "Exceptions to catch": (

@@ -15,7 +15,7 @@ agent.run()
 @pytest.mark.parametrize("is_killed", [False, True])
 async def test_failing_receivers_stop_no_other(replicas, receiver, address, is_killed):
     name = f"notify-{int(is_killed)}"
-    example = block("reference/replay-limits.md", "def notify_all")
+    example = block("guide/steps-and-effects.md", "def notify_all")
     replicas.write("hooks.py", example + AGENT.format(name=name))
     receiver.statuses = {"/gone": 404, "/broken": 500, "/last": 500}
     paths = ["/first", "/gone", "/broken", "/slow", "/last"]

@@ -270,15 +270,16 @@ class Context:
     """A context like those that frameworks pass to tools."""
 
 
-async def test_uncomparable_parameters_are_rejected_at_decoration(
+async def test_uncomparable_parameters_are_rejected_at_the_first_call(
     client: tenure.Client,
 ) -> None:
     def refund(ctx: Context, order: int) -> None: ...
 
-    with pytest.raises(TypeError, match=r"refund: calls cannot be compared by ctx \(Context\); pass payload="):
-        client.idempotent(key=lambda ctx, order: str(order))(refund)
-    client.idempotent(key=lambda ctx, order: str(order), payload=lambda ctx, order: order)(refund)
+    with pytest.raises(TypeError, match=r"refund \(7\) was not called.* ctx \(Context\).*pass payload="):
+        await client.idempotent(key=lambda ctx, order: str(order))(refund)(Context(), 7)
+    await client.idempotent(key=lambda ctx, order: str(order), payload=lambda ctx, order: order)(refund)(Context(), 7)
 
+    @tenure.resource
     class Shop:
         @client.idempotent(key=lambda self, receipt: f"mail/{receipt.order}")
         async def mail(self, receipt: Receipt) -> int:

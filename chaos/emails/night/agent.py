@@ -28,13 +28,13 @@ def main() -> None:
     model = httpx2.AsyncClient(transport=tenure.metering.async_transport(price=price), timeout=TIMEOUT_S)
     mail = httpx2.AsyncClient(headers={"User-Agent": options.name}, timeout=TIMEOUT_S, trust_env=False)
 
-    @tenure.step
+    @tenure.step(varies="options")
     async def ask(messages: list[Any]) -> Any:
         request = {"model": "stand-in", "messages": messages, "max_tokens": 4_000}
         response = await model.post(f"http://127.0.0.1:{options.model_port}/v1/chat/completions", json=request)
         return response.raise_for_status().json()["choices"][0]["message"]
 
-    @tenure.effect(one_write=True)
+    @tenure.effect(one_write=True, varies="options")
     async def email(to: str, text: str) -> None:
         response = await mail.post(f"http://127.0.0.1:{options.api_port}/", json={"to": to, "text": text})
         response.raise_for_status()

@@ -290,11 +290,11 @@ async def test_finished_effect_needs_no_approval_after_a_deploy(start, style, ma
 
 @pytest.mark.parametrize(
     ("argument", "message"),
-    [(threading.Lock(), "cannot be shown"), ("x" * 800_001, "800,000")],
+    [(threading.local(), "cannot be shown"), ("x" * 800_001, "800,000")],
     ids=["object", "large"],
 )
 async def test_arguments_that_cannot_be_shown_fail(start, style, mail, argument, message):
-    refund = style.effect(lambda to, _: mail.send(to), name="refund", key="to", approval=True)
+    refund = style.effect(lambda to, _: mail.send(to), name="refund", key="to", varies="_", approval=True)
 
     async def handler(run):
         with contextlib.suppress(tenure.InvalidArgument):
@@ -417,13 +417,14 @@ async def test_verdict_covers_a_masked_credential(start, style, mail):
     assert mail.received == ["second"]
 
 
+@tenure.data
 class Transfer:
     def __init__(self, order, token="first"):
         self.order = order
         self.token = token
         self.sent = 0
 
-    @tenure.effect(key="to", approval=True)
+    @tenure.effect(key="to", varies=["self.sent", "self.token"], approval=True)
     async def send(self, to):
         self.sent += 1
         return self.order
@@ -445,8 +446,28 @@ async def test_approval_binds_the_data_of_self(address, cls):
 
     async with triggered(address, handler) as job:
         for order in orders:
-            assert await approve_all(job) == [{"self": {"order": order, "token": "***"}, "to": "ann"}]
+            assert await approve_all(job) == [{"self": {"order": order}, "to": "ann"}]
         assert (await job.reaches("SUCCEEDED")).result.decode() == orders[1]
+
+
+async def test_approver_sees_private_amounts_but_no_private_text(address, mail):
+    signing = "hunter1"
+
+    @dataclasses.dataclass
+    class Refund:
+        _usd: int
+        _key: str = "hunter2"
+
+        @tenure.effect(key="to", approval=True)
+        def pay(self, to, server):
+            server.send(f"{self._usd}-{len(signing)}")
+
+    async with triggered(address, lambda run: Refund(20 if run.attempt == 1 else 50).pay("ann", mail)) as job:
+        for usd in (20, 50):
+            shown = {"self": {"_usd": usd, "_key": "***"}, "signing": "***", "to": "ann", "server": None}
+            assert await approve_all(job) == [shown]
+        await job.reaches("SUCCEEDED")
+    assert mail.received == ["50-7"]
 
 
 async def test_counter_of_calls_needs_no_new_approval(address):
@@ -468,7 +489,7 @@ async def test_ever_changing_object_stops_asking(address):
     async with triggered(address, handler) as job:
         for _ in range(3):
             await approve_all(job)
-        assert "attributes of its object differ again" in (await job.reaches("FAILED")).error
+        assert "its object or its variables differ again" in (await job.reaches("FAILED")).error
 
 
 @pytest.mark.parametrize(

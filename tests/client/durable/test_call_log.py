@@ -81,6 +81,7 @@ async def test_retry_shows_reused_calls_without_cost(start, style, mail):
 
 
 async def test_innermost_cause_is_fatal_and_caught_errors_show(start, style):
+    @tenure.resource
     class Hostile:
         def __repr__(self):
             raise RuntimeError

@@ -15,7 +15,7 @@ from tenure._api.run import state_of
 from tenure._session.records import records
 from tenure.v1 import job_pb2
 
-from tests.client.durable.support import fail_first, triggered, wait_for_successes
+from tests.client.durable.support import Log, fail_first, triggered, wait_for_successes
 from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.process
@@ -424,7 +424,7 @@ async def test_rejected_effect_is_retried_with_new_arguments(start, style, varie
     ],
 )
 async def test_interrupted_effect_is_in_doubt(in_doubt, state, result, sent):
-    attempts = []
+    attempts = Log()
 
     async def handler(run):
         @tenure.effect(in_doubt=in_doubt)

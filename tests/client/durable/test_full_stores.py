@@ -94,7 +94,7 @@ async def test_idempotent_function_waits(folder, style, mail, handling):
                 raise RuntimeError("no email") from error
 
     async def handler(run):
-        await (style.step(send) if handling == "catches in a step" else send)()
+        await (style.step(send, varies="node") if handling == "catches in a step" else send)()
 
     async def once(to):
         if isinstance(style, Sync):

@@ -4,16 +4,18 @@ import asyncio
 import contextlib
 import subprocess
 import sys
-import time
 import uuid
 from concurrent.futures import ThreadPoolExecutor
-from datetime import UTC, datetime
 
 import httpx2
+import pydantic
 import pytest
 import requests
 import tenure
+import tenure.testing
+from tenure._base.notices import warn_once
 from tenure._base.runtime.drivers import run_blocking
+from tenure._durable import call_fingerprints
 
 from tests.client.durable import support
 from tests.client.durable.failing_effects import ChatError, chat, post, post_with_retry, request, run
@@ -325,28 +327,31 @@ def refund(order):
     return "refunded"
 
 
+@tenure.resource
 class Charge:
     def run(self, order):
         return "charged"
 
 
+@tenure.resource
 class Refund:
     def run(self, order):
         return "refunded"
 
 
+@tenure.data
 class Shop:
-    def __init__(self, customer):
+    def __init__(self, customer, amount=20):
         self.customer = customer
-        self.api_key = uuid.uuid4().hex
-        self.opened = datetime.now(UTC)
-        self.started_s = time.time()
+        self._amount = amount
         self.session = requests.Session()
-        self.calls = 0
 
     def charge(self, order):
-        self.calls += 1
         return f"receipt for {self.customer}"
+
+
+def refunding(amount):
+    return lambda order: f"refunded {amount}"
 
 
 @sync_and_async
@@ -356,26 +361,114 @@ class Shop:
         (charge, refund, "function"),
         (lambda order: "charged", lambda order: "refunded", "function"),
         (Charge().run, Refund().run, "function"),
-        (Shop("ann").charge, Shop("bob").charge, "object"),
-        (Shop(1).charge, Shop(2).charge, "object"),
+        (Shop("ann").charge, Shop("bob").charge, "value of self.customer"),
+        (Shop(1.5).charge, Shop(2.5).charge, "value of self.customer"),
+        (Shop("ann").charge, Shop("ann", 50).charge, "value of self._amount"),
+        (refunding(20), refunding(50), "value of amount"),
     ],
 )
 async def test_key_answers_no_other_function_or_object(sidecar, is_sync, first, second, difference):
     async with sharing_a_key(is_sync, sidecar.address) as (once, call):
         result = await call(once(first), 7)
-        with pytest.raises(tenure.RecordMismatch, match=f"by another {difference}"):
+        with pytest.raises(tenure.RecordMismatch, match=f" another {difference}"):
             await call(once(second), 7)
         assert await call(once(second, payload=lambda order: {"order": order}), 7) == result
 
 
 @sync_and_async
-async def test_counter_clock_and_client_may_differ(sidecar, is_sync):
+async def test_counter_warns_at_once_and_payload_exempts_it(sidecar, is_sync, caplog):
+    class Counting(Shop):
+        def charge(self, order):
+            self._amount += 1
+            return "receipt"
+
+    warn_once.cache_clear()
     async with sharing_a_key(is_sync, sidecar.address) as (once, call):
-        method, shop = once(Shop.charge), Shop("ann")
-        assert [await call(method, each, 7) for each in (shop, shop, Shop("ann"))] == ["receipt for ann"] * 3
-        assert shop.calls == 1
-        with pytest.raises(tenure.RecordMismatch, match="another object"):
-            await call(method, Shop("bob"), 7)
+        shop = Counting("ann")
+        await call(once(shop.charge), 7)
+        assert "Counting.charge has changed self._amount" in caplog.text
+        with pytest.raises(tenure.RecordMismatch, match=r"another value of self\._amount.*payload="):
+            await call(once(shop.charge), 7)
+        assert await call(once(shop.charge, payload=lambda order: {"order": order}), 7) == "receipt"
+
+
+class Event(pydantic.BaseModel, extra="allow"):
+    order: str
+
+
+@sync_and_async
+@pytest.mark.parametrize("payload", [None, lambda event: event], ids=["inputs", "payload"])
+@pytest.mark.parametrize(
+    ("first", "same", "other", "field"),
+    [
+        (Event(order="A", kind="paid"), Event(kind="paid", order="A"), Event(order="A", kind="shipped"), ".kind"),
+        (
+            {"usd": 1, "sent_at": "10:00"},
+            {"sent_at": "10:00", "usd": 1.0},
+            {"usd": 1, "sent_at": "shipped"},
+            ".sent_at",
+        ),
+        ({"usd": 1, "note": "shipped"}, {"note": "shipped", "usd": 1}, {"usd": 1}, ""),
+        ({1, 9}, {9, 1}, [1, 9], ""),
+        (Shop("ann"), Shop("ann"), Shop("ann", 20.5), "._amount"),
+    ],
+)
+async def test_mismatch_names_the_input_but_no_value(sidecar, is_sync, payload, first, same, other, field):
+    async with sharing_a_key(is_sync, sidecar.address) as (once, call):
+        handle = once(lambda event: uuid.uuid4().hex, payload=payload)
+        assert await call(handle, first) == await call(handle, same)
+        with pytest.raises(tenure.RecordMismatch) as raised:
+            await call(handle, other)
+    name = "event" if payload is None else "payload"
+    assert f"{raised.value.facts['key']!r} was used before with another value of {name}{field}. " in str(raised.value)
+    assert "payload=" in str(raised.value) and "shipped" not in str(raised.value)
+
+
+async def test_extra_field_counts_in_a_begun_key(sidecar):
+    key = uuid.uuid4().hex
+    async with tenure.connect(sidecar.address) as client:
+        await (await client.begin(key, Event(order="A", kind="paid"))).complete()
+        assert isinstance(await client.begin(key, {"order": "A", "kind": "paid"}), tenure.Completed)
+        with pytest.raises(tenure.RecordMismatch, match=f"{key}.*exclude="):
+            await client.begin(key, Event(order="A", kind="shipped"))
+
+
+def define(module, body):
+    scope = {"__name__": module}
+    exec(f"def handle(event):\n    return act(event)\ndef act(event):\n    return {body}", scope)
+    return scope["handle"]
+
+
+@pytest.mark.parametrize(
+    ("agent", "body", "options", "matches"),
+    [
+        ("crm", "'noted'", {}, False),
+        ("crm", "'billed'", {}, True),  # a shared library
+        ("billing", "'noted'", {}, True),  # a deploy
+        (None, "'noted'", {}, True),  # The default name is new in every process.
+        ("crm", "'noted'", {"payload": lambda event: {"event": event}}, True),
+    ],
+)
+async def test_other_service_never_gets_the_result(sidecar, monkeypatch, agent, body, options, matches):
+    key = uuid.uuid4().hex
+    async with tenure.connect(sidecar.address, agent="billing") as client:
+        await client.idempotent(key=lambda _: key)(define("billing", "'billed'"))(7)
+    monkeypatch.setattr(call_fingerprints, "_definitions", set())  # The second is another process.
+    async with tenure.connect(sidecar.address, agent=agent) as client:
+        call = client.idempotent(key=lambda _: key, **options)(define("moved", body))(7)
+        if matches:
+            assert await call == "billed"
+        else:
+            with pytest.raises(tenure.RecordMismatch, match=f"handle .*{key}.*'billing'.*'crm'.*payload="):
+                await call
+
+
+async def test_cluster_below_level_11_still_tells_calls_apart():
+    with tenure.testing.sidecar(feature_level_max=10) as older:
+        async with sharing_a_key(False, older.address) as (once, call):
+            assert await call(once(Shop("ann").charge), 7) == await call(once(Shop("ann").charge), 7)
+            with pytest.raises(tenure.RecordMismatch, match="with other inputs"):
+                await call(once(Shop("ann", 50).charge), 7)
 
 
 @pytest.mark.parametrize(("is_done", "result"), [(True, "earlier"), (False, "charged")])
@@ -387,7 +480,7 @@ async def test_record_with_only_a_payload_hash_matches(sidecar, is_done, result)
         await (attempt.complete(b'"earlier"') if is_done else attempt.fail(retryable=True))
         once = client.idempotent(key=lambda order: key)(charge)
         assert [await once(7), await once(7)] == [result] * 2
-        with pytest.raises(tenure.RecordMismatch, match="another payload"):
+        with pytest.raises(tenure.RecordMismatch, match="with other arguments"):
             await once(8)
 
 

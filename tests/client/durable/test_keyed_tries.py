@@ -14,11 +14,19 @@ pytestmark = pytest.mark.process
 CUSTOMERS = ["ann", "bob", "cy", "di"]
 
 
+@tenure.data
 class Api:
     def __init__(self, customer, is_opaque=False):
         self._customer = customer
         self.name = "" if is_opaque else customer
         self.lock = threading.Lock()
+        if is_opaque:
+            self.__class__ = OpaqueApi
+
+
+@tenure.resource
+class OpaqueApi(Api):
+    """Only the order of calls shows its customer."""
 
 
 @pytest.fixture

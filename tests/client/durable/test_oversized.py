@@ -1,6 +1,7 @@
 """Results beyond the size limit: the runs that fail at once, and those that can still succeed."""
 
 import asyncio
+import re
 from contextlib import suppress
 
 import pytest
@@ -19,7 +20,7 @@ SIZE = 1_000_000
 
 def assert_explains(text, name):
     assert name in text
-    assert "1,000,002 bytes" in text
+    assert re.search(r"1,000,\d{3} bytes", text)  # with the digests of any inputs
     assert "steps-and-effects.md#large-results" in text
 
 
@@ -127,7 +128,7 @@ async def test_failure_hides_no_doubt(start, style, mail, render, in_doubt, happ
     assert mail.received == ["render", "ann"]
 
 
-async def test_full_store_is_retried(style):
+async def test_full_store_keeps_the_result_of_a_begun_effect(style):
     fitting = style.effect(lambda: "x" * 200_000, name="fitting")
 
     async def handler(run):
@@ -136,9 +137,7 @@ async def test_full_store_is_retried(style):
 
     with testing.sidecar(limits_record_bytes_max=100_000) as sidecar:
         async with triggered(sidecar.address, style.handler(handler)) as job:
-            failed = await job.reaches("FAILED")
-    assert (failed.attempt, failed.reason) == (3, "attempts used up")
-    assert "large-results" not in failed.error
+            assert (await job.reaches("SUCCEEDED")).attempt == 2
 
 
 def send_first_letter(style, mail, render, **options):

@@ -24,6 +24,7 @@ class ChatError(Exception):
     """An SDK's own error, which Tenure does not recognize."""
 
 
+@tenure.resource
 class Chat:
     """Answers the first try of each message as scripted, and any other with 200."""
 
@@ -56,6 +57,7 @@ class Chat:
         return self.tasks[-1]
 
 
+@tenure.resource
 class Worker:
     """Sends all messages in the context of the first. It starts when ``size`` are queued, and keeps their order."""
 

@@ -129,8 +129,8 @@ class IdempotentOptions(TypedDict, total=False):
     payload: Callable[..., object] | None
     """Takes the call's arguments and returns the data that must be equal for one key, or RecordMismatch is raised.
 
-    By default, these are the arguments, the function's name, and the texts, integers and IDs among the public
-    attributes of ``self``. To compare only the arguments, return a dict of them by name.
+    By default, these are the function and its inputs: the arguments, ``self`` and the captured variables, as for a
+    `step`. To compare only the arguments, return a dict of them by name.
     """
     retention_ms: int | timedelta | None
     """How long the result is kept after the call, in milliseconds, at most 90 days. Defaults to 30 days."""

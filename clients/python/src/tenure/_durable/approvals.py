@@ -74,7 +74,7 @@ class Approval:
             shown = json.dumps(mask_for_approver(exactly(subject.arguments)), ensure_ascii=False)
         except (TypeError, ValueError, RecursionError) as error:
             message = f"the arguments of {self._call.name} cannot be shown to an approver ({error})"
-            raise run.reject(errors.UnsupportedType(f"{message}. Pass only plain data")) from None
+            raise run.reject(errors.UnsupportedType(f"{message}. Mark its class, or pass plain data")) from None
 
         # WAIT means that there is no verdict yet, and REPLAY that it is a rejection. An approved call just returns.
         action = decisions.decide_approval(subject.verdict, is_needed=True).action
@@ -140,11 +140,18 @@ class Approval:
         varies = [name for name in sources.varies if not is_within(name, named)]
         reader = Reader(varies, self._call.inputs.is_restored)
         copy = reader.read_inputs(sources.read())
+        if reader.undeclared:
+            raise TypeError(f"{', '.join(reader.undeclared)} is neither data nor a resource")
         further = {name: each for name, each in copy.items() if name not in named or not can_digest(named[name])}
         if not further and not has_objects(copy):
             return {}, ""
         columns = {name: each if each[1:] else each[0] for name, each in reader.columns.items()}
-        shown = {name: show_copy(each) for name, each in (further | columns).items()}
+        # The variables of a function from before the run are like private constants.
+        constants = [name for name, each in sources.captured.items() if each.first and name not in named]
+        shown = {
+            name: show_copy(each, hides_private=True, is_hidden=name in constants)
+            for name, each in (further | columns).items()
+        }
         shown = {name: each for name, each in shown.items() if name in named or each not in (None, {})}
         return shown, digest_copy([copy, columns])
 

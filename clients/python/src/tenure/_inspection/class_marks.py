@@ -60,7 +60,6 @@ RESOURCES = {
 # These declare no fields, or derive from a resource, but all of their attributes are data.
 _DATA = {
     "anthropic": "NotGiven Omit",
-    "argparse": "Namespace",
     "collections": "ChainMap UserDict UserList UserString",
     "langchain_core": "BaseTool",
     "openai": "NotGiven Omit",

@@ -12,6 +12,7 @@ A value's *name* is its path, such as "self.customer.id". The items of a collect
 
 from __future__ import annotations
 
+import functools
 import hashlib
 import json
 import math
@@ -176,15 +177,20 @@ def read_default(value: object) -> object:
     return Reader().read(value, "")
 
 
-def show_copy(copy: Any) -> object:
-    """Return a copy as people read it, without its markers."""
+def show_copy(copy: Any, *, hides_private: bool = False, is_hidden: bool = False) -> object:
+    """Return a copy as people read it. A private field's text may be any secret, so ``hides_private`` masks it."""
+    show = functools.partial(show_copy, hides_private=hides_private, is_hidden=is_hidden)
     if type(copy) is dict:
-        return {name.lstrip(TAG): show_copy(each) for name, each in copy.items() if name != CLASS}
+        hidden = [name for name in copy if hides_private and CLASS in copy and name.startswith("_")]
+        fields = ((name, each) for name, each in copy.items() if name != CLASS)
+        return {name.lstrip(TAG): show(each, is_hidden=is_hidden or name in hidden) for name, each in fields}
     if type(copy) is not list:
-        return copy
+        return MASK if is_hidden and type(copy) is str else copy
     if copy[:1] != [TAG]:
-        return list(map(show_copy, copy))
+        return list(map(show, copy))
     _, kind, *parts = copy
     if kind in ("secret", "digest"):
         return MASK
-    return show_copy(parts[0] if len(parts) == 1 and kind not in ("set", "dict") else parts)
+    if kind in ("Decimal", "time"):
+        return parts[0]
+    return show(parts[0] if len(parts) == 1 and kind not in ("set", "dict") else parts)
