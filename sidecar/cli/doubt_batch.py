@@ -124,6 +124,8 @@ async def settle(
     if template.result and any(each.entry.whole_path for each in doubts):
         raise UsageError("a selected hold is no effect, so it cannot take --result", todo=todo)
 
+    if doubts:
+        review.adopt_answer(template, answers[outcome])
     items = [_build_item(template, each) for each in doubts]
     batch = Batch(target, channel, wanted.jobs, "settle", items, dry_run=False, noun="effect")
     if doubts and not code:

@@ -18,7 +18,7 @@ from sidecar.cli.terminal.commands import Argument, Option
 from sidecar.cli.terminal.failures import UsageError
 from sidecar.cli.terminal.job_helpers import format_outcome, format_utc
 from sidecar.cli.terminal.options import Actor, AllTenants, Limit, OneOf
-from sidecar.cli.terminal.stubs import Channel, dedup_pb2, job_pb2
+from sidecar.cli.terminal.stubs import Channel, dedup_pb2, job_pb2, story_pb2
 from sidecar.cli.terminal.target import Target
 from sidecar.story import cautions, facts
 from sidecar.text import display, short_keys
@@ -98,6 +98,8 @@ def _record_row(record: dedup_pb2.Record, *, everywhere: bool, effects: bool) ->
 def _format_state(record: dedup_pb2.Record) -> str:
     if record.state == dedup_pb2.RECORD_STATE_RETRYABLE and _holds_one_call(record):
         return "accepted"
+    if record.error == cautions.SEPARATE_CALLS and _holds_one_call(record):
+        return "allowed"
     if record.state != dedup_pb2.RECORD_STATE_UNKNOWN:
         return display.enum(record, "state")
     return "held for review" if record.placement.whole_path else "in doubt"
@@ -116,10 +118,12 @@ def _holds_one_call(record: dedup_pb2.Record) -> bool:
     return record.placement.whole_path and path_holds.cause_of(record.key) in path_holds.OF_ONE_CALL
 
 
-def _describe_acceptance(hold: dedup_pb2.Record) -> str:
+def _find_answer(hold: dedup_pb2.Record, as_: ResolveAs) -> story_pb2.Action | None:
+    """Return the answer to a hold of one call that this value of --as stands for."""
     from sidecar.story import doubts, path_holds
 
-    return doubts.ask_group(path_holds.cause_of(hold.key), hold.name).actions[0].text
+    answers = doubts.ask_group(path_holds.cause_of(hold.key), hold.name).actions
+    return next((each for each in answers if review.outcome_of(each.resolve_record) == as_), None)
 
 
 @calling
@@ -207,10 +211,11 @@ async def resolve(
             "--as",
             metavar="OUTCOME",
             parser=OneOf(ResolveAs),
-            help="The outcome: completed, failed, retry (it may run again), forget (frees the key), new-path (like "
-            "retry, and a changed handler need no longer reach its earlier effects; also accepts a merge, "
-            "unrestored state or a stored outcome for other inputs, for that call only) or stopped-before (like "
-            "retry, and after a restore, the remaining effects of its occurrence have not happened either).",
+            help="The outcome: completed, failed, retry (it may run again, or a held identical call happens), forget "
+            "(frees the key), new-path (like retry, and a changed handler need no longer reach its earlier effects; "
+            "also accepts a merge, unrestored state or a stored outcome for other inputs, for that call only) or "
+            "stopped-before (like retry, and after a restore, the remaining effects of its occurrence have not "
+            "happened either).",
         ),
     ] = None,
     attempt: Annotated[
@@ -303,7 +308,7 @@ async def _resolve_one(target: Target, request: dedup_pb2.ResolveRecordRequest, 
         if result and before.name:  # Only an effect has a name. Other records may have their own serializer.
             _require_json(result)
         if _holds_one_call(before):
-            _check_answer_to_call_hold(target, before, request, as_)
+            _prepare_answer_to_call_hold(target, before, request, as_)
         await _warn_of_later_effects(target, channel, before, ask=not yes)
         response: dedup_pb2.ResolveRecordResponse = await calls.send(target, request, channel)
         found = await fetch_occurrence(target, channel, before)
@@ -327,16 +332,19 @@ async def _resolve_one(target: Target, request: dedup_pb2.ResolveRecordRequest, 
         output.lines(continuation_lines(*found, target.connection_flags, key))
 
 
-def _check_answer_to_call_hold(
+def _prepare_answer_to_call_hold(
     target: Target, hold: dedup_pb2.Record, request: dedup_pb2.ResolveRecordRequest, as_: ResolveAs
 ) -> None:
-    """Reject an answer that seems to run the call or to supply its value. The cluster would only accept the hold."""
-    if request.result or as_ not in (ResolveAs.NEW_PATH, ResolveAs.FAILED, ResolveAs.FORGET):
+    """Complete the request. Reject an answer that the hold does not offer, which the cluster would take for a yes."""
+    answer = _find_answer(hold, as_)
+    if request.result or not (answer or as_ in (ResolveAs.FAILED, ResolveAs.FORGET)):
         flags = target.tenant_flag(hold.tenant) + target.connection_flags
         raise UsageError(
-            f"no answer to this hold can run {hold.name} again or give it a result",
+            f"this hold of {hold.name} is no effect, and takes no {'--result' if request.result else f'--as {as_}'}",
             todo=f"to see the answers:\ntenure dedup get {display.pasteable(hold.key)}{flags}",
         )
+    if answer:
+        review.adopt_answer(request, answer)
 
 
 def _explain_answer(
@@ -349,8 +357,8 @@ def _explain_answer(
 ) -> str:
     """Return what settling the record means for the agent, or "" if the record's new state says it all."""
     if _holds_one_call(before):
-        if request.new_path:
-            return f"{_describe_acceptance(before)} This answers only: {display.one_line(before.error)}"
+        if answer := _find_answer(before, as_):
+            return f"{answer.text} This answers only: {display.one_line(before.error)}"
         return "The hold is not accepted. If the handler reaches that call again, the occurrence is held again."
     if before.placement.whole_path:  # The record asks whether the handler may leave its recorded path.
         if after.cleared:

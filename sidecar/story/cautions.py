@@ -21,7 +21,12 @@ FALLBACK = (
     "A call whose error the handler caught may be tried again. If a fallback has already done its work, both happen."
 )
 CRASHES = "An occurrence that is held for crashing its replicas will crash five more, unless the cause is fixed."
-CHANGES_MISSING = "The function does not run again, so a change that it makes to an argument or a loop's state is lost."
+CHANGES_MISSING = (
+    "The function does not run again, so a change that it makes to an argument or a loop's state is lost. The handler "
+    "continues without that change, and nobody is asked again."
+)
+# The error with which an answer declines a merge, so that the held call happens (dedup.proto).
+SEPARATE_CALLS = "the calls are separate"
 AFTER_BACKUP = "may have run after the backup that this cluster was restored from."
 RESTORED = (
     "In a retry, each effect that the backup has no record of is in doubt, until you answer that the old cluster "

@@ -22,7 +22,8 @@ _HAPPENED = Action(
     label="It happened",
     brief_text="It happened (the handler gets None, unless you add --result JSON; changes to state are lost)",
     text="Choose this if the call took effect. It is not repeated. Without a result, the handler receives None, and a "
-    f"model learns that its tool succeeded. {cautions.CHANGES_MISSING}",
+    f"model learns that its tool succeeded. {cautions.CHANGES_MISSING} If it needs the change, give the occurrence "
+    "up first.",
     takes_result=True,
     resolve_record=ResolveRecordRequest(resolution=RESOLUTION_COMPLETED, reason="checked: it happened"),
 )
@@ -53,7 +54,8 @@ _SAME_WORK = Action(
     name="happened",
     label="Same work",
     brief_text="Same work, so skip the new call",
-    text="If the earlier call did this work, skip the new call and use the earlier result.",
+    text="If the earlier call did this work, skip the new call, with any change that only it would make to a loop's "
+    "state, and use the earlier result.",
     resolve_record=ResolveRecordRequest(
         resolution=RESOLUTION_COMPLETED, reason="checked: the earlier call did this work"
     ),
@@ -92,8 +94,18 @@ _ACCEPT_PATH = Action(
 _MERGE = Action(
     name="merge",
     label="Merge the calls into one",
-    text="Merge the calls into one. The effect happens only once, and each call returns that result.",
+    text="Merge the calls into one. The effect does not happen again, and this and any further identical call return "
+    "its result.",
     resolve_record=ResolveRecordRequest(resolution=RESOLUTION_RETRY, new_path=True, reason="checked: once is right"),
+)
+_CALL_AGAIN = Action(
+    name="call_again",
+    label="Make this call too",
+    text="Make this call too. The effect happens ONCE MORE, with its own record. A further identical call is held "
+    "again, and so is this one on a client of 0.10.0 or older.",
+    resolve_record=ResolveRecordRequest(
+        resolution=RESOLUTION_FAILED, error=cautions.SEPARATE_CALLS, reason="checked: it should happen again"
+    ),
 )
 _WITHOUT_CHANGE = Action(
     name="without_change",
@@ -117,7 +129,7 @@ _ADD_RESULT = Action(
     kind=story_pb2.NEXT_ACTION_ADD_RESULT,
     name="add_result",
     label="Add the result",
-    text="If the handler needs the result, add it before you retry. The effect is not repeated.",
+    text=f"If the handler needs the result, add it before you retry. {cautions.CHANGES_MISSING}",
     takes_result=True,
     resolve_record=_HAPPENED.resolve_record,
 )
@@ -185,9 +197,9 @@ _DOUBTS = {
     job_pb2.DOUBT_CAUSE_IDENTICAL_CALL: _Doubt(
         why="it was called twice with identical arguments",
         heading="repeated",
-        question="Should {} happen only once?",
-        notes=("No answer makes the second call. If that is needed, give the occurrence up.",),
-        answers=(_MERGE,),
+        question="Should {} happen again?",
+        notes=("The earlier call has happened, and this one has not.",),
+        answers=(_MERGE, _CALL_AGAIN),
     ),
     job_pb2.DOUBT_CAUSE_UNRESTORED_STATE: _Doubt(
         why="its replay lacks a change",

@@ -27,9 +27,9 @@ WORDS = {
     ),
     job_pb2.DOUBT_CAUSE_IDENTICAL_CALL: Words(
         why="it called an effect twice with identical arguments",
-        until="merges the calls or gives it up",
-        accepted="the calls are merged",
-        advice=f"If the effect should happen only once, merge the calls. {_GIVE_UP}",
+        until="merges the calls, allows the second or gives it up",
+        accepted="the calls are merged or the second is allowed",
+        advice="If the effect should not happen again, merge the calls. If it should, make this call too.",
     ),
     job_pb2.DOUBT_CAUSE_UNRESTORED_STATE: Words(
         why="its replay lacks a change",
@@ -75,8 +75,11 @@ def rename_answers(occurrence: job_pb2.Occurrence) -> list[job_pb2.OccurrenceSte
             kinds[attempts.get(f"r{found[2]}"), entry.name] = found[1].removesuffix("-state")
     steps = list(job_pb2.Occurrence(steps=occurrence.steps).steps)
     for step in steps:
-        if step.what in _ACCEPTANCES and (kind := kinds.get((step.attempt, step.cause))):
+        kind = kinds.get((step.attempt, step.cause))
+        if kind and step.what in _ACCEPTANCES:
             step.what = f"answered_{kind}"
+        elif kind == "merge" and step.what == "answered_failed":
+            step.what = "answered_no_merge"
     return steps
 
 

@@ -42,6 +42,7 @@ ANSWERS = {
     "answered_new_work": "{} is new work",
     "answered_new_path": "the new path is accepted",
     "answered_merge": "the identical calls of {} are merged into one",
+    "answered_no_merge": "the identical calls of {} are not merged",
     "answered_state": "the handler continues without the change at {}",
     "answered_inputs": "the stored outcome of {} is accepted for its new inputs",
     "answered_stopped_before": "the old cluster stopped before {}",

@@ -52,7 +52,8 @@ async def test_hold_of_one_call_shows_its_text_beside_each_answer(cluster, brows
     page = await visit(row, width=375)
     await expect(page.locator(".cause .error")).to_have_text(TEXT)
     assert await page.locator(".cause .error").evaluate("text => text.scrollHeight <= text.clientHeight")
-    await expect(page.locator(".advice button")).to_have_text([f"{label}…", "Give up…"])
+    others = ["Make this call too…"] if kind == "merge" else []
+    await expect(page.locator(".advice button")).to_have_text([f"{label}…", *others, "Give up…"])
     await expect(page.locator(".occurrence")).not_to_contain_text("path")
     await page.get_by_role("button", name=label).click()
     await expect(page.locator("dialog")).to_contain_text(TEXT)

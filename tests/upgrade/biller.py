@@ -90,6 +90,11 @@ async def caught(run: tenure.Run) -> None:
     stop_halfway()
 
 
+async def repeated(run: tenure.Run) -> None:
+    await post("Twice")
+    await post("Twice")
+
+
 async def merged(run: tenure.Run) -> None:
     if IS_FIRST:
         await post("Twice")
@@ -179,7 +184,7 @@ async def main() -> None:
             stop_halfway()
             await post("-".join(type(each).__name__ for each in values))
 
-        handlers = (unchanged, reworded, shrunk, approved, caught, merged, booked, hidden)
+        handlers = (unchanged, reworded, shrunk, approved, caught, repeated, merged, booked, hidden)
         for handler in (*handlers, keys, classes, pickled, rejected):
             client.job(handler.__name__)(handler)
         await client.work()

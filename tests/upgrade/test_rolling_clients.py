@@ -2,10 +2,12 @@
 
 import pytest
 import tenure
-from tenure.v1 import job_pb2
+from tenure._durable.facts import SEPARATE_CALLS
+from tenure.v1 import dedup_pb2, job_pb2
 
 from scripts import releases
 from scripts.releases import LATEST
+from tests.client.durable.support import serving
 from tests.upgrade.cluster import NOW, cluster
 from tests.upgrade.deploys import DEPLOYS
 from tests.upgrade.fleet import start
@@ -79,3 +81,16 @@ async def test_accepted_merge_clears_no_path(second, tmp_path):
             await client.settle_effect(hold, happened=True, reason="once is right")
         assert await work(nodes, BILLER, find(second), "second") == []
         assert await list_unfinished(nodes) == [("merged", True)]
+
+
+@pytest.mark.parametrize("sidecar", [LATEST, "today"])
+async def test_released_client_holds_an_allowed_call(sidecar, tmp_path):
+    async with cluster(tmp_path / "c", ["n1"]) as nodes:
+        await start(nodes, find(sidecar))
+        await trigger_all(nodes, ("repeated",))
+        async with serving(nodes.address("n1"), "repeated") as job:
+            for done in (["post-Twice"], []):
+                assert await work(nodes, BILLER, find(LATEST), "second") == done
+                await job.answer(resolution=dedup_pb2.RESOLUTION_FAILED, error=SEPARATE_CALLS)
+        assert await work(nodes, BILLER, NOW, "second") == ["post-Twice"]
+        assert await list_unfinished(nodes) == []

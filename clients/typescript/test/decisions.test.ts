@@ -23,6 +23,8 @@ type CallFields = Partial<EffectCall> & {
 interface Known {
   called?: string[];
   replayed?: string[];
+  taken?: string[];
+  settled?: string[];
   failedAgain?: string[];
   checkpointAt?: number;
   lostStepAt?: number;
@@ -118,6 +120,8 @@ function noteAttempt(facts: Facts, known: Known): void {
   facts.hold = known.hold ?? "";
   facts.whyNoEffects ||= known.stopped ?? "";
   facts.noteCheckpointLoaded();
+  for (const key of known.taken ?? []) facts.taken.add(key);
+  for (const key of known.settled ?? []) facts.noteSettled(key);
   for (const key of known.called ?? []) reach(facts, buildCall({ key }));
   for (const key of known.replayed ?? []) {
     facts.noteReplay(key);
@@ -191,6 +195,8 @@ function ask(row: Case): Answer | Answer[] {
     case "lookup":
       assert.ok(row.call?.lookup && row.call.tryNumber);
       return decisions.decideLookup(facts, call, row.call.lookup, row.call.tryNumber);
+    case "key":
+      return decisions.chooseKey(facts, call);
     case "merge":
       return decisions.decideMerge(facts, call, { wasCalled: given("wasCalled") });
     case "unrestored":

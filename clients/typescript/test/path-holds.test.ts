@@ -122,7 +122,7 @@ const CASES: Record<string, [Body, RegExp[], string]> = {
     async (_, { charge }) => {
       for (const amount of [5, 5, 5, 6, 6]) await charge(amount).catch(ignore);
     },
-    [/5.*give it \{ key }/, /6.*was called again/],
+    [/give it \{ key }/, /was called again/],
     "charge5 charge6",
   ],
   "a concurrent merge": [(_, { charge }) => Promise.all([charge(5), charge(5)]), [/was called again/], "charge5"],
@@ -223,6 +223,56 @@ for (const order of ["in turn", "at once"]) {
     assert.match(error, /called again with identical arguments/);
   });
 }
+
+/** Answers a job's hold with the command that `tenure job held` prints for making the held call. */
+async function allowCall({ name, ended }: Awaited<ReturnType<typeof start>>): Promise<void> {
+  assert.match((await ended()).error, /called again with identical arguments/);
+  const [, key = ""] = /resolve (\S+) .*--as retry/.exec(await sidecar.cli("job", "held", name)) ?? [];
+  await sidecar.cli("dedup", "resolve", key, "--attempt", "1", "--as", "retry", "--reason", "test");
+}
+
+/** Each case makes two identical charges. Order 9 is rejected before each charge that succeeds. */
+const TWICE: Record<string, Body> = {
+  "at once": (_, { charge }) => Promise.all([charge(7), charge(7)]),
+  "after a step": (_, { charge }) => step("deposit", () => charge(7))().then(() => charge(7)),
+  "after a failed step": (_, { charge }) =>
+    step("deposit", () => charge(7).then(() => Promise.reject(new Error("declined"))))().catch(() => charge(7)),
+  "after a checkpoint": async (run, { charge }) => {
+    if (!run.lastCheckpoint) await charge(7).then(() => run.checkpoint("deposited"));
+    await charge(7);
+  },
+  "after rejections": async (_, { charge }) => {
+    for (const order of [9, 9]) await charge(order).catch(() => charge(order));
+  },
+};
+
+for (const [name, body] of Object.entries(TWICE)) {
+  test(`an allowed second charge ${name} happens once`, async (t) => {
+    const shop = await openShop(t, { charge9: [429, 200, 429] });
+    const job = await start(t, (run) => body(run, shop).then(() => assert.ok(run.attempt > 2)));
+    await allowCall(job);
+    assert.deepEqual([(await job.ended()).state, shop.accepted.length], ["succeeded", 2]);
+  });
+}
+
+test("a third identical charge needs its own answer", async (t) => {
+  const { charge, accepted } = await openShop(t);
+  const job = await start(t, async () => {
+    for (const order of [7, 7, 7, 7]) await charge(order);
+  });
+  await allowCall(job);
+  await allowCall(job);
+  assert.deepEqual([(await job.ended()).held, accepted.length], [true, 3]);
+  await settle(t, sidecar, job.name, "new-path");
+  assert.deepEqual([(await job.ended()).state, accepted.length], ["succeeded", 3]);
+});
+
+test("the retry of a doubt that was settled meanwhile is no second call", async (t) => {
+  const { charge, accepted } = await openShop(t, { charge7: ["reset"] });
+  const retry = () => settle(t, sidecar, job.name, "completed").then(() => charge(7));
+  const job = await start(t, (run) => charge(7).catch(() => (run.attempt === 1 ? retry() : charge(7))));
+  assert.deepEqual([(await job.ended()).state, accepted], ["succeeded", ["charge7"]]);
+});
 
 for (const [options, secondReason, expected] of [
   [{}, "late", "held"],

@@ -249,6 +249,37 @@ describe("an answer", () => {
     assert.equal(counted.mock.callCount(), 30);
   });
 
+  for (const form of ["plain", "wrapped", "caught"]) {
+    test(`settles a ${form} tool in doubt together with its changes`, async (t) => {
+      const order = t.mock.fn((cart: Cart) => {
+        push(cart);
+        book(cart);
+        throw new Error("no answer");
+      });
+      const tool = form === "plain" ? using(order) : effect("order", using(order));
+      const items: unknown[][] = [];
+      const { agent, name, ended } = serveJob(t, sidecar, randomUUID(), async () => {
+        const loop = runScript(new Cart(), [tool]).then((cart) => items.push(cart.items));
+        await (form === "caught" ? loop.catch(() => {}) : loop);
+        if (items.length === 1) throw new Error("once more");
+      });
+      await agent.applyJob(name, { ...JOB, attemptsMax: 10 });
+      await agent.triggerJob(name);
+      assert.ok((await ended()).held);
+      await settle(t, sidecar, name, "completed");
+      assert.deepEqual([(await ended()).state, order.mock.callCount(), items], ["succeeded", 1, [[], []]]);
+    });
+  }
+
+  test("is needed for the changes of a tool that a lookup has found", async (t) => {
+    const order = effect(
+      "order",
+      using(() => assert.fail("no answer")),
+      { inDoubt: (..._) => "found" },
+    );
+    await answer(t, async () => void (await runScript(new Cart(), [order])), [/from elsewhere/]);
+  });
+
   test("excuses no other field, object or effect", async (t) => {
     const work = async () => {
       await runScript(new Cart(), [look], [look], [step("book", using(book))], [using(fill)]);

@@ -8,6 +8,7 @@ from sidecar.cli.jobs.progress import describe
 from sidecar.cli.terminal.job_helpers import format_cap, label
 from sidecar.cli.terminal.stubs import dedup_pb2, job_pb2, story_pb2
 from sidecar.files import times
+from sidecar.story.cautions import SEPARATE_CALLS
 from sidecar.text import display
 from sidecar.text.brief_errors import error_with_remedy
 
@@ -133,7 +134,15 @@ def outcome_of(request: dedup_pb2.ResolveRecordRequest) -> str:
     """Return the value of --as that stands for the request."""
     if request.stopped_before:
         return "stopped-before"
+    if request.resolution == dedup_pb2.RESOLUTION_FAILED and request.error == SEPARATE_CALLS:
+        return "retry"
     return "new-path" if request.new_path else display.enum(request, "resolution")
+
+
+def adopt_answer(request: dedup_pb2.ResolveRecordRequest, answer: story_pb2.Action) -> None:
+    """Make a request give this answer, because the meaning of --as retry depends on the question."""
+    request.resolution = answer.resolve_record.resolution
+    request.error = answer.resolve_record.error or request.error
 
 
 def answer_options(action: story_pb2.Action) -> str:

@@ -7,6 +7,7 @@ import re
 from pathlib import Path
 
 import pytest
+from tenure._durable.facts import SEPARATE_CALLS
 
 from tests.cli.agent import agent
 from tests.cli.jobs.conftest import Terminal
@@ -60,9 +61,9 @@ async def test_every_view_has_the_whole_text(terminal: Terminal, kind: str) -> N
 @pytest.mark.parametrize("kind", ANSWERS)
 async def test_acceptance_says_what_follows_and_clears_nothing(terminal: Terminal, kind: str) -> None:
     key = await hold(terminal, kind, kind)
-    for misleading in ("retry", "completed", "new-path --result 7"):
+    for misleading in ("retry --result 7" if kind == "merge" else "retry", "completed", "new-path --result 7"):
         ended = await terminal.paste(f"dedup resolve {key} --attempt 1 --as {misleading} --reason r", 2)
-        assert "no answer to this hold can run book again" in ended.err
+        assert "this hold of book is no effect, and takes no --" in ended.err
     text = await read(terminal, f"dedup resolve {key} --attempt 1 --as new-path --reason r")
     assert ANSWERS[kind] in text and "deps.token" in text and text.endswith("continues.")
     record = json.loads(await read(terminal, f"dedup get {key} --json"))["record"]
@@ -81,12 +82,28 @@ async def test_printed_command_accepts_the_stored_outcome(terminal: Terminal) ->
     assert "the stored outcome of book is accepted" in await read(terminal, "explain refund -o wide")
 
 
+@pytest.mark.parametrize("view", ["job held", "dedup resolve --job"])
+async def test_printed_command_allows_the_second_call(terminal: Terminal, view: str) -> None:
+    job = f"again-{view.split()[0]}"
+    key = await hold(terminal, job, "merge")
+    shown = (await terminal.paste(f"{view} {job}")).out
+    assert "ONCE MORE" in shown or "Make this call too" in shown
+    (command,) = (line for line in shown.splitlines() if "--as retry" in line)
+    await terminal.paste(command.strip().removeprefix("tenure "))
+    record = json.loads(await read(terminal, f"dedup get {key} --json"))["record"]
+    assert (record["state_text"], record["error"]) == ("failed", SEPARATE_CALLS)
+    assert "allowed" in await read(terminal, f"dedup get {key}")
+    assert "no occurrences are held" in await read(terminal, f"job held {job}")
+    assert "the identical calls of book are not merged" in await read(terminal, f"explain {job} -o wide")
+
+
 async def test_one_answer_cannot_settle_two_kinds(terminal: Terminal) -> None:
     for kind in ANSWERS:
         await hold(terminal, f"batch-{kind}", kind)
     assert not json.loads(await read(terminal, "dedup resolve --job batch-* --json"))["commands"]
     for cause in ("identical-call", "unrestored-state", "other-inputs"):
         preview = json.loads(await read(terminal, f"dedup resolve --job batch-* --cause {cause} --json"))
-        (command,) = preview["commands"].values()
+        command, *others = preview["commands"].values()
+        assert len(others) == (cause == "identical-call")
         await terminal.paste(command.removeprefix("tenure "))
     assert "no occurrences are held" in await read(terminal, "job held batch-*")

@@ -121,9 +121,11 @@ class Job:
         return doubt
 
     async def accept_new_path(self):
+        await self.answer(resolution=dedup_pb2.RESOLUTION_RETRY, new_path=True)
+
+    async def answer(self, **answer):
         doubt = await self.doubt()
-        request = dedup_pb2.ResolveRecordRequest(tenant="default", key=doubt.key, attempt=doubt.attempt, new_path=True)
-        request.resolution = dedup_pb2.RESOLUTION_RETRY
+        request = dedup_pb2.ResolveRecordRequest(tenant="default", key=doubt.key, attempt=doubt.attempt, **answer)
         request.actor = "ann"
         request.reason = "checked"
         await dedup_pb2_grpc.DedupServiceStub(self.channel).ResolveRecord(request, timeout=10)

@@ -101,6 +101,9 @@ def note_attempt(facts: Facts, known: Fields) -> None:
         facts.note_request_reached(key)
     for key in known.get("failedAgain", ()):
         facts.note_failure(key, ())
+    facts.taken.update(known.get("taken", ()))
+    for key in known.get("settled", ()):
+        facts.note_settled(key)
     if "lostStepAt" in known:
         facts.note_step_lost(known["lostStepAt"])
 
@@ -157,6 +160,7 @@ def ask(case: Fields) -> list[Any]:
             facts, call_id(call.key), is_in_effect="isInEffect" in given
         ),
         "failed call": lambda: ask_failed_call(facts, call, case.get("error", {}), given),
+        "key": lambda: decisions.choose_key(facts, call),
         "after own doubt": lambda: "stop" if decisions.may_repeat_doubt(facts, call) else "continue",
         "after stop": lambda: decisions.decide_after_stop(facts, is_in_effect="isInEffect" in given),
         "approval": lambda: ask_approval(call, known.get("verdicts", {}), given),

@@ -566,7 +566,8 @@ async def test_merged_changed_and_skipped_effects_are_named(start, style, mail, 
         raise ValueError("a later failure")
 
     async with start(handler) as job:
-        assert "10}) was called again with identical arguments" in (await job.doubt()).error
+        hold = await job.doubt()
+        assert "was called again with identical arguments" in hold.error and hold.detail.endswith("10}")
         await job.accept_new_path()
         assert "send (bob) has a stored outcome for another value of text" in (await job.doubt()).error
         await job.accept_new_path()

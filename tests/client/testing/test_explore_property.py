@@ -162,7 +162,7 @@ def test_fallback_before_repeated_failures_passes(shop: Shop, in_step: bool) -> 
 
 def test_merged_charges_are_held(shop: Shop) -> None:
     card = shop.effect("card")
-    with pytest.raises(AssertionError, match=r"(?s)fails without any interruption.*10.*has happened only once"):
+    with pytest.raises(AssertionError, match=r"(?s)fails without any interruption.*10.*was called again"):
         explore(lambda run: [card("ann", usd) for usd in (10, 25, 10)], effects=shop.effects)
 
 

@@ -29,7 +29,7 @@ import { RequestLog } from "../session/records/observed-requests.js";
 import { ANSWER_MS, Attempt, type Begun, type Policy, replay } from "../session/records/records.js";
 import type { Approval } from "./approvals.js";
 import type { Call, RunUserCode } from "./calls.js";
-import { decideLookup, decideMerge, isEarlierDoubt, mayRepeatDoubt } from "./decisions.js";
+import { chooseKey, decideLookup, decideMerge, isEarlierDoubt, mayRepeatDoubt } from "./decisions.js";
 import { explainFallback, explainUnknownChanges, REPEATED_TOOL } from "./explanations.js";
 import { type EffectCall, type Lookup, show } from "./facts.js";
 import { checkInputs, holdAttempt, holdPath } from "./holds.js";
@@ -58,14 +58,26 @@ interface Rules<T> {
 }
 
 export async function performEffect<T>(state: RunState, call: Call<T>, suffix: string, rules: Rules<T>): Promise<T> {
-  const key = runKey(state.context.message, suffix);
+  const { facts, scope } = state;
+  let key = runKey(state.context.message, suffix);
   const journaled = new JournaledCall(state, call, key);
+  if (rules.digests && !rules.keyDefinition) {
+    journaled.takeKey = () => {
+      key = chooseKey(facts, { key, inside: scope.inside });
+      facts.taken.add(callId(key));
+      return key;
+    };
+  }
   state.unfinished.open.set(journaled.location, { ...call.description, key });
   try {
     await journaled.enter();
     return await state.watch(call, CallKind.EFFECT, key, journaled, (runUserCode) =>
       new Effect(state, call, rules, key, journaled, runUserCode).run(),
     );
+  } catch (error) {
+    // The next identical call is another try of this one.
+    if (!(error instanceof ResultNotKept)) facts.taken.delete(callId(key));
+    throw error;
   } finally {
     state.unfinished.open.delete(journaled.location);
   }
@@ -426,30 +438,36 @@ class Effect<T> {
       }
       throw error;
     }
-    const merge = decideMerge(state.facts, this.#effect, { wasCalled: state.effectArguments.has(key) });
-    if (merge.action === "hold") throw await holdPath(state, this.#effect, merge.why, "merge");
-    this.#compareWithFirstCall();
-
     const isSettledByOperator = begun.record?.resolved;
+    // A doubt may be settled while the handler tries again. The cluster then starts another attempt, which decides.
+    const isRetry = isSettledByOperator && state.facts.doubts.has(key) && !state.facts.finishedEffects.has(key);
+    const isRepeat = state.effectArguments.has(key) && !isRetry;
+    const merge = decideMerge(state.facts, this.#effect, { wasCalled: isRepeat });
+    if (merge.action === "hold") throw await holdPath(state, this.#effect, merge.why, "merge");
+    this.#compareWithFirstCall({ isRepeat });
+
     const parent = this.#effect.inside.at(-1);
     if (parent && isSettledByOperator) state.aroundSettled.add(parent);
     const changes = readChanges(begun.record?.result);
     // An operator may have given this call the result of another one.
     await this.#compareInputs(begun.record, isSettledByOperator ? "" : changes);
-    if (!changes && isSettledByOperator) await this.#checkUnknownChanges();
+    if (!changes && isSettledByOperator) {
+      state.facts.noteSettled(key);
+      await this.#checkUnknownChanges();
+    }
     this.journaled.loadChanges(changes);
     return result;
   }
 
   /** Within this attempt, a second call with other arguments is a conflict, and an identical one is merged. */
-  #compareWithFirstCall(): void {
+  #compareWithFirstCall({ isRepeat }: { isRepeat: boolean }): void {
     const { state, call, key, rules } = this;
     const first = state.effectArguments.get(key);
     if (first === undefined) state.effectArguments.set(key, [rules.arguments, this.#effect.inputs]);
     else if (first[0] !== rules.arguments && !call.inputs?.differsOnlyAsAllowed(first[1])) {
       const remedy = `Add what tells the calls apart to the key. ${REPEATED_TOOL}`;
       throw conflictError(call, "one key and different arguments", remedy);
-    } else if (rules.digests) state.notices.add(CallNotice.MERGED, this.#effect);
+    } else if (rules.digests && isRepeat) state.notices.add(CallNotice.MERGED, this.#effect);
   }
 }
 

@@ -60,9 +60,9 @@ export function explainNewEffect(facts: Facts, call: Named, closest: Record, unr
 }
 
 export function explainMerge(call: Named): string {
-  const problem = `the effect ${show(call)} was called again with identical arguments, and has happened only once`;
+  const problem = `the effect ${call.name} was called again with identical arguments, and has not happened again since its record ${call.key}`;
   const remedy =
-    "If once is right, give it { key }. If each call should happen, pass an argument that tells them apart";
+    "An operator can merge the calls, or let this one happen. In the code, give it { key } if once is right. If each call should happen, pass an argument that tells them apart";
   return `${problem}. ${remedy}. ${REPEATED_TOOL}`;
 }
 

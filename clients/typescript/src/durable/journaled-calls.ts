@@ -45,6 +45,8 @@ export class JournaledCall implements OpenCall {
   hasNumber = false;
   /** For a step with a key. */
   keyed: KeyedTry | undefined;
+  /** For an effect without a key: returns the key of its record, once the operators' answers are loaded. */
+  takeKey: (() => string) | undefined;
   /** The numbers whose stored results are known to belong to other calls. */
   foreignNumbers: ReadonlySet<number> | undefined;
   /** Set inside a tool that has a context. */
@@ -95,6 +97,7 @@ export class JournaledCall implements OpenCall {
       this.state.reject(this.#key, error);
       throw error;
     });
+    if (this.takeKey) this.#key = this.takeKey();
     if (this.call.inputs?.hasBlobs) await this.call.inputs.readBlobs();
     if (this.state.context.valid) journal.reachStop(this.#group);
 
@@ -375,6 +378,7 @@ export class JournaledCall implements OpenCall {
     this.#replaysError = true;
     const ids = [entry, ...this.#children].map((each) => each.call);
     state.facts.noteFailure(ids);
+    for (const each of this.#children) if (each.outcome === "result") state.facts.taken.add(each.call);
     // The handler's own retry may have completed the effect since, and a fallback would then add to it.
     const record = state.facts.effects.get(this.#key);
     this.isUnknown = ids.some((id) => state.facts.isUnknown(id)) || (record !== undefined && mayHaveHappened(record));

@@ -614,18 +614,47 @@ async def test_accepted_path_continues_without_the_lost_change(address):
 
 
 @pytest.mark.process
-async def test_settled_tool_is_held_for_its_changes(address):
-    async def order(_):
+@pytest.mark.parametrize("form", ["plain", "decorated", "unclear lookup", "caught"])
+async def test_settled_tool_is_not_held_again(address, form):
+    orders = []
+    carts = []
+
+    async def order(context):
+        orders.append("tea")
+        context.data.items.append("tea")
+        context.data._private = "tea"
         raise TimeoutError
 
+    in_doubt = (lambda _: False) if form == "unclear lookup" else "raise"
+    tool = order if form == "plain" else tenure.effect(order, in_doubt=in_doubt)
+
     async def handler(_):
-        await run_agent(Cart(), order)
+        with contextlib.suppress(Exception if form == "caught" else ()):
+            carts.append(await run_agent(Cart(), tool))
+        if len(carts) == 1:
+            raise ValueError("a later failure")
+
+    async with triggered(address, handler, attempts_max=10) as job:
+        await job.settle(happened=True, result="ordered")
+        await job.reaches("SUCCEEDED")
+    assert (orders, carts) == (["tea"], [Cart(), Cart()])
+
+
+@pytest.mark.process
+async def test_tool_settled_as_the_same_work_is_not_held_again(address):
+    orders = []
+
+    async def handler(run):
+        async def order(_):
+            orders.append("tea")
+
+        await run_agent(Cart(), tenure.effect(order, name="order" if run.attempt == 1 else "renamed"))
+        fail_first(run)
 
     async with triggered(address, handler) as job:
-        await job.settle(happened=True, result="ordered")
-        assert "order has its result from elsewhere" in (await job.doubt()).error
-        await job.accept_new_path()
+        assert (await job.settle(happened=True)).stands_for
         await job.reaches("SUCCEEDED")
+    assert orders == ["tea"]
 
 
 @pytest.mark.parametrize("value", [None, {"a": [1, ["tenure-changes:plain", "é"]]}, (Line([1]), "\ud800")])

@@ -470,16 +470,9 @@ async def test_accepted_error_keeps_its_fallback(start, style):
 
 
 @pytest.mark.process
-async def test_prompt_and_unknown_changes_need_one_answer(address):
-    async def order(_):
-        raise TimeoutError
-
+async def test_other_prompt_needs_one_answer(address):
     turns = []
     async with triggered(address, prompting("Help Ann.", "Help Bob.", ask=lambda: turns.append(1))) as job:
         await accept(job, "prompt")
         await job.reaches("SUCCEEDED")
     assert turns == [1]
-    async with triggered(address, twice(lambda _: run_agent(Cart(), order))) as job:
-        await job.settle(happened=True, result="ordered")
-        await accept(job, "from elsewhere")
-        await job.reaches("SUCCEEDED")

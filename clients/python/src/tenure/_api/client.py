@@ -560,8 +560,9 @@ class Client(JobCalls):
     ) -> None:
         """Record the real outcome of an effect that is in doubt. This needs the operator role.
 
-        If the effect happened, later calls of the effect return ``result``. If it did not, the next call runs the
-        effect again. An occurrence that is held for review continues once none of its effects is in doubt.
+        If the effect happened, later calls of the effect return ``result``, and its changes to an argument or a loop's
+        state are lost. If it did not, the next call runs the effect again. For a hold of identical calls, both answers
+        merge them. An occurrence that is held for review continues once none of its effects is in doubt.
         """
         # Reject values such as None, so that an unknown outcome is not recorded as "did not happen".
         if not isinstance(happened, bool):

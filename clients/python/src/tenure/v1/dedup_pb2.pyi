@@ -202,6 +202,9 @@ class Placement(_message.Message):
     call's replay lacks. It is accepted in the same way, but excuses only the call that `stands_for` names, and
     `Record.cleared` stays false. If the key ends in "-inputs-state-TOKEN", it asks whether the call's stored outcome
     may answer although its inputs differ. In any hold, `stands_for` may name a step, or an effect that has no record.
+
+    Resolving a "-merge-TOKEN" record as failed, with the error "the calls are separate", lets the held call happen. Its
+    record has the key of the first identical call, followed by "-2", "-3" and so on. A further call is held again.
     """
     job_scope: _builtins.bool
     """True if the effect happens once across all occurrences of its job. Effects of two occurrences are the same if their

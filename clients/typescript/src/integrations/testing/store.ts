@@ -155,7 +155,11 @@ export class Store {
   }
 
   /** Gives a record the outcome that an operator has chosen. */
-  resolve(record: RecordMessage, state: RecordState, given: { result?: Uint8Array; newPath?: boolean } = {}): void {
+  resolve(
+    record: RecordMessage,
+    state: RecordState,
+    given: { result?: Uint8Array; error?: string; newPath?: boolean } = {},
+  ): void {
     const { standsFor = "", wholePath = false } = record.placement ?? {};
     record.rejected = false;
     record.resolved = true;

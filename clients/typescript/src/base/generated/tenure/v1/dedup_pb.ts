@@ -103,6 +103,9 @@ export type Placement = Message<"tenure.v1.Placement"> & {
    * `Record.cleared` stays false. If the key ends in "-inputs-state-TOKEN", it asks whether the call's stored outcome
    * may answer although its inputs differ. In any hold, `stands_for` may name a step, or an effect that has no record.
    *
+   * Resolving a "-merge-TOKEN" record as failed, with the error "the calls are separate", lets the held call happen. Its
+   * record has the key of the first identical call, followed by "-2", "-3" and so on. A further call is held again.
+   *
    * @generated from field: bool whole_path = 7;
    */
   wholePath: boolean;
