@@ -10,6 +10,7 @@ from __future__ import annotations
 import functools
 import itertools
 import string
+from collections import Counter
 from collections.abc import Container, Iterable, Iterator
 from typing import Literal, NamedTuple
 
@@ -114,7 +115,13 @@ class _Checker:
         self._received = self._select("received")
         self._effects = {(each.function, str(each.label)): each for each in walk(case.body) if isinstance(each, Effect)}
         self._notices = {each.answer for each in self._select("noticed")}
-        self._unrestored = self._list_settled_sites() if "state" in self._notices else set()
+        # An operator who settles an effect as completed accepts the loss of its changes. A lookup cannot.
+        is_named = "state" in self._notices
+        self._accepted_losses = {
+            each.site for each in self._select("settled") if is_named and each.answer != "not done"
+        }
+        looked_up = {each.site for each in self._received if is_named and self._find_node(each).has_lookup}
+        self._unrestored = self._accepted_losses | looked_up
         self._is_explained = functools.partial(is_explained, case, events, unrestored=self._unrestored)
 
     def _select(self, *kinds: str) -> list[Event]:
@@ -127,7 +134,8 @@ class _Checker:
         return self._find_node(event).amount_in(event.attempt)
 
     def check_invariants(self) -> Verdict | None:
-        if len(set(map(identify, self._received))) < len(self._received):
+        arrivals = Counter(map(identify, self._received)) - Counter(map(identify, self._select("allowed")))
+        if any(count > 1 for count in arrivals.values()):
             return Verdict("violation", "an effect arrived twice")
         if problem := self._check_approvals():
             return Verdict("violation", problem)
@@ -145,8 +153,11 @@ class _Checker:
             return self._judge_difference()
         if has_succeeded and self._has_hidden_an_answer():
             return Verdict("violation", HIDDEN)
-        if self._unrestored and not is_explained(self._case, self._events, self._received, exactly=has_succeeded):
-            return Verdict("limit", "the changes of a settled tool are missing, named")
+        may_lack_more = self._unrestored != self._accepted_losses
+        if may_lack_more and not self._is_explained(
+            self._received, exactly=has_succeeded, unrestored=self._accepted_losses
+        ):
+            return Verdict("limit", "the changes of a looked-up tool are missing, named")
         if not all(map(self._was_unknown, self._select("settled"))):
             return Verdict("needless hold", "an effect with a known outcome was in doubt")
         if self._last.kind == "withheld" and not self._has_unknown_changes():
@@ -247,11 +258,6 @@ class _Checker:
         return False
 
     # ---- agent loops -----------------------------------------------------------------------------------------------
-
-    def _list_settled_sites(self) -> set[str]:
-        """Return the sites of the effects whose result may have come from the operator or from a lookup."""
-        settled = {each.site for each in self._select("settled") if each.answer != "not done"}
-        return settled | {each.site for each in self._received if self._find_node(each).has_lookup}
 
     def _has_unknown_changes(self) -> bool:
         """Return whether a tool was settled or ran in a thread, or its count may include that of an unfinished one."""

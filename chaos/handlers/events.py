@@ -30,6 +30,7 @@ Kind = Literal[
     # The operator.
     "settled",
     "accepted",  # a hold: its `Subject`, the try that it stands for, its own key, and its explanation
+    "allowed",  # the call whose merge the preceding event has answered is to happen once more
     "declined",  # likewise. The inputs have really changed, so the occurrence stays held
     "approved",
     "denied",

@@ -23,6 +23,7 @@ UNREACHED = "it succeeded while an earlier effect was unreached"
 UNCALLED = "it succeeded without calling an approved effect"
 MERGED = "it succeeded after merging two effects without a key"
 ASKED_TWICE = "a person was asked the same thing twice"
+UNKNOWN_CHANGES = "has its result from elsewhere"  # Tenure's words
 
 CHOICES = {"condition": "a changed condition", "return": "an early return", "race": "a race with another winner"}
 # Only after these or a lookup can a hold of the path be about something that an accepted path has not covered.
@@ -49,6 +50,8 @@ class _Checker:
     def judge(self) -> Verdict:
         if self._is_asked_twice():
             return Verdict("violation", ASKED_TWICE)
+        if hold := self._find_hold_of_settled_tool():
+            return self._blame(Verdict("violation", ASKED_TWICE), hold.attempt)
         if self._has_succeeded and (problem := self._check_success()):
             return Verdict("violation", problem)
         if verdict := checker.check_invariants(self._case, self._events):
@@ -80,7 +83,10 @@ class _Checker:
         }
         if unreached:
             return UNREACHED if "received" in unreached else UNCALLED
-        return MERGED if not self._holds and self._has_merged(self._last.attempt) else ""
+        # A lookup cannot tell an allowed call from the first.
+        allowed = [each for each in self._select("allowed") if "lookup" not in each.function]
+        may_merge = len(self._holds) > len(allowed)
+        return MERGED if not may_merge and self._has_merged(self._last.attempt) else ""
 
     def _was_denied_since(self, event: Event) -> bool:
         denials = (each for each in self._select("denied") if each.attempt > event.attempt)
@@ -114,6 +120,12 @@ class _Checker:
         accepted = self._select("accepted")
         pairs = ((first, second) for at, second in enumerate(accepted) for first in accepted[:at])
         return len(set(decided)) < len(decided) or any(self._repeats(*each) for each in pairs)
+
+    def _find_hold_of_settled_tool(self) -> Event | None:
+        """Return a hold for unknown changes that no lookup explains. Settling the tool has accepted their loss."""
+        if any("lookup" in each.function for each in self._select("received")):
+            return None
+        return next((each for each in self._holds if UNKNOWN_CHANGES in each.answer), None)
 
     def _repeats(self, first: Event, second: Event) -> bool:
         if KEPT in second.answer:  # An answer to this question allows one more try, which may fail again.
@@ -183,7 +195,8 @@ class _Checker:
         if verdict.kind == "violation":
             choice = self._find_other_choice(hold.attempt)
             return Verdict("limit", f"held only on a second path after {choice}") if choice else verdict
-        if self._has_succeeded and is_explained(self._case, self._events, self._select("received"), exactly=True):
+        is_unchanged = self._has_succeeded and not self._select("allowed")
+        if is_unchanged and is_explained(self._case, self._events, self._select("received"), exactly=True):
             return Verdict("precaution", f"held after {cause}")
         return Verdict("right", f"held after {cause}")
 

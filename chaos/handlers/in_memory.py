@@ -79,6 +79,10 @@ def build_resolution(receipt: str | None, *, new_path: bool = False) -> dedup_pb
     )
 
 
+def build_second_call() -> dedup_pb2.ResolveRecordRequest:
+    return dedup_pb2.ResolveRecordRequest(resolution=dedup_pb2.RESOLUTION_FAILED, error="the calls are separate")
+
+
 class _Connection(MemoryConnection):
     """Takes its faults from a case and not from a scenario, and lets the effects of threads overlap."""
 
@@ -178,6 +182,10 @@ class _Occurrence:
 
     def accept(self, key: str, new_path: bool) -> None:
         self._store.resolve(self._store.records[key], build_resolution(None, new_path=new_path))
+        self._history.continue_if_resolved()
+
+    def allow(self, key: str) -> None:
+        self._store.resolve(self._store.records[key], build_second_call())
         self._history.continue_if_resolved()
 
     def decide(self, key: str, approved: bool) -> None:

@@ -100,6 +100,9 @@ class _Occurrence:
     def accept(self, key: str, new_path: bool) -> None:
         self._call("accept", key, new_path)
 
+    def allow(self, key: str) -> None:
+        self._call("allow", key)
+
     def decide(self, key: str, approved: bool) -> None:
         self._call("decide", key, approved)
 

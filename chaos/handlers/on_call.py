@@ -2,6 +2,7 @@
 
 A hold of the path has no true answer. The operator accepts it, which shows whether the hold was needed and whether one
 answer is enough. A stored outcome for inputs that have really changed is not accepted, which ends the history.
+An operator who answers narrowly lets a second identical call happen, and any other merges the calls.
 """
 
 from __future__ import annotations
@@ -60,6 +61,9 @@ class Occurrence(Protocol):
     def settle(self, key: str, receipt: str | None) -> None: ...
 
     def accept(self, key: str, new_path: bool) -> None: ...
+
+    def allow(self, key: str) -> None:
+        """Let a held identical call happen."""
 
     def decide(self, key: str, approved: bool) -> None: ...
 
@@ -131,7 +135,10 @@ class _Operator:
         site, value = _read_call(doubt)
         # An outer effect only makes other calls, which have their own records.
         node = self._effects.get((doubt.function, site.rstrip(ITEMS)))
-        receipt = None if node is None else find_receipt(self._events, node, site, value)
+        # The receipts from before an allowed call belong to the identical calls before it.
+        allowed = [at for at, each in enumerate(self._events) if each.kind == "allowed"]
+        since = max((at for at in allowed if self._events[at].call == (doubt.function, site, value)), default=0)
+        receipt = None if node is None else find_receipt(self._events[since:], node, site, value)
         is_first = not any(each.kind == "settled" for each in self._events)
         if self._case.evicts_held and is_first and self._occurrence.evict():
             self._events.append(Event(attempt, "evicted"))
@@ -153,7 +160,12 @@ class _Operator:
     def _accept(self, attempt: int, hold: Question) -> None:
         subject = self._read_subject(hold)
         self._events.append(Event(attempt, "accepted", subject, hold.stands_for, hold.key, hold.hold))
-        self._occurrence.accept(hold.key, subject != "effect")
+        # A released client cannot make the second call.
+        if subject == "merge" and self._case.answers_narrowly and not self._case.released_until:
+            self._events.append(Event(attempt, "allowed", hold.function, *_read_call(hold)))
+            self._occurrence.allow(hold.key)
+        else:
+            self._occurrence.accept(hold.key, subject != "effect")
 
     def _decide(self, attempt: int, request: Question) -> None:
         site, value = _read_call(request)

@@ -34,7 +34,7 @@ from tenure.v1 import (
 
 from chaos.handlers import released
 from chaos.handlers.events import Event, Kind
-from chaos.handlers.in_memory import LOOP_NOTICES, PATH_NOTICES, build_resolution, describe_doubt
+from chaos.handlers.in_memory import LOOP_NOTICES, PATH_NOTICES, build_resolution, build_second_call, describe_doubt
 from chaos.handlers.interpreter import Interpreter
 from chaos.handlers.on_call import Question, Status, attend
 from chaos.handlers.services import Process, Services
@@ -190,6 +190,9 @@ class _Occurrence:
 
     def accept(self, key: str, new_path: bool) -> None:
         self._resolve(key, build_resolution(None, new_path=new_path))
+
+    def allow(self, key: str) -> None:
+        self._resolve(key, build_second_call())
 
     def _resolve(self, key: str, resolution: dedup_pb2.ResolveRecordRequest) -> None:
         request = dedup_pb2.ResolveRecordRequest(

@@ -54,7 +54,7 @@ HISTORIES = {
     "full cart": (CART, f"{ADDED} | {FULL}", "right"),
     "empty cart": (CART, f"{ADDED} | noticed =state; {EMPTY}", "violation"),
     "settled tool, silent": (CART, f"{ADDED}; settled pay 3 | {EMPTY}", "violation"),
-    "settled tool, named": (CART, f"{ADDED}; settled pay 3 | noticed =state; {EMPTY}", "limit"),
+    "settled tool, named": (CART, f"{ADDED}; settled pay 3 | noticed =state; {EMPTY}", "right"),
     "turn of a finished loop": (STATEMENTS, f"answered model 2a =ok1; finished agent 1a | {TAKEN}", "violation"),
     "turn of an unfinished loop": (STATEMENTS, f"answered model 2a =ok1 | {TAKEN}", "limit"),
     "nobody asked": (APPROVAL, "withheld", "needless hold"),

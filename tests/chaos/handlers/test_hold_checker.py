@@ -27,6 +27,9 @@ PAID = "chose return 1 =no; called pay 2; received pay 2"
 LEFT = "chose return 1 =yes"
 STORED = "computed outer_step 4 | saw outer_step 4; succeeded"
 TWICE = "called pay 1; received pay 1 =ok1; saw pay 1 =ok1; called pay 1"
+ALLOWED = f"{TWICE}; accepted merge a; allowed pay 1"
+SAW_FIRST = "called pay 1; saw pay 1 =ok1"
+AGAIN = "called pay 1; received pay 1 =ok"
 REPRICED = (
     "chose condition 1 =no; received pay_keyed 2 no =ok1 | chose condition 1 =yes; "
     "called pay_keyed 2 yes; saw pay_keyed 2 yes =ok1; called pay_keyed 3 yes; received pay_keyed 3 yes"
@@ -66,6 +69,10 @@ HISTORIES = {
     "approved twice": (APPROVAL, "approved pay_asks 2 | approved pay_asks 2 | failed", ASKED_TWICE),
     "merged": (REPEAT, f"{TWICE}; saw pay 1 =ok1; succeeded", MERGED),
     "merge accepted": (REPEAT, f"{TWICE}; accepted merge a | called pay 1; succeeded", "precaution"),
+    "second call allowed": (REPEAT, f"{ALLOWED} | {SAW_FIRST}; {AGAIN}2; saw pay 1 =ok2; succeeded", "right"),
+    "allowed call merged": (REPEAT, f"{ALLOWED} | {SAW_FIRST}; {SAW_FIRST}; succeeded", MERGED),
+    "allowed call made twice": (REPEAT, f"{ALLOWED} | {AGAIN}2 | {AGAIN}3; failed", "an effect arrived twice"),
+    "merged call made": (REPEAT, f"{TWICE}; accepted merge a | {AGAIN}2; failed", "an effect arrived twice"),
     "two prices": (PRICE, f"{REPRICED}; succeeded =notice", "wrong success"),
     "two prices in silence": (PRICE, f"{REPRICED}; succeeded", "wrong success"),
     "Ann's for Bob": (STATEMENT, f"{FOR_ANN} | {FOR_BOB}; succeeded", OTHER_INPUTS),

@@ -45,7 +45,7 @@ CASES = {
         "1a 1b 3b 3a",
         "",
     ),
-    "settled tool": (Case((call_tool(Effect(1, faults=("lose",))),)), "1", "state"),
+    "settled tool": (Case((call_tool(Effect(1, faults=("lose",))),)), "1", ""),
     "looked-up tool": (Case((call_tool(Effect(1, ("lose",), has_lookup=True), is_decorated=True),)), "1", "state"),
     "tool that runs again": (Case((call_tool(Step(1, faults=("unstorable",))),), ("fail",)), "", "state"),
     "fallback inside an effect, and then an eviction": (
@@ -70,6 +70,15 @@ def summarize(play: Play, case: Case) -> tuple[str, str]:
 @pytest.mark.parametrize("name", CASES)
 def test_handler_ends_right(play: Play, name: str) -> None:
     assert summarize(play, CASES[name][0]) == CASES[name][1:]
+
+
+@pytest.mark.parametrize("play", [play_async, play_sync])
+@pytest.mark.parametrize("is_allowed", [True, False])
+def test_second_identical_call_arrives_only_if_allowed(play: Play, is_allowed: bool) -> None:
+    body = (Retry((Effect(1), Step(2, faults=("reject",)))),)
+    result = check(play, Case(body, ("fail",), answers_narrowly=is_allowed))
+    assert not result.verdict.is_finding and result.events[-1].kind == "succeeded", str(result)
+    assert sum(each.kind == "received" for each in result.events) == 1 + is_allowed, str(result)
 
 
 def test_flagged_fallback_does_not_start_in_new_tasks() -> None:

@@ -79,6 +79,12 @@ export class Occurrence {
     for (const record of inDoubt) if (record.key === key) store.resolve(record, RecordState.RETRYABLE, { newPath });
   }
 
+  allow(key: string): void {
+    const { store, inDoubt } = this.#history;
+    const error = "the calls are separate";
+    for (const record of inDoubt) if (record.key === key) store.resolve(record, RecordState.FAILED, { error });
+  }
+
   decide(key: string, approved: boolean): void {
     for (const request of this.#requests) if (request.key === key) this.#history.decide(request, approved);
   }
