@@ -8,7 +8,6 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from decimal import Decimal
 from types import SimpleNamespace
-from urllib.error import HTTPError
 
 import pytest
 import tenure
@@ -19,6 +18,9 @@ from tenure._jobs.account import Account
 from tenure._models.metering.budgets import warn_unreadable
 from tenure._models.metering.usage import micros, read_usage
 from tenure.v1 import budget_pb2, job_pb2
+
+from tests.client.failing_servers import Http, serving
+from tests.client.inspection.library_errors.real_errors import post
 
 PRICE = tenure.Price(input=2, output=10, cache_read=0.5, cache_write=3)
 CACHED = {"cached_tokens": 60}
@@ -92,9 +94,12 @@ async def test_spending_within_allowance_sends_no_request():
 async def test_failed_call_costs_full_reservation_unless_rejected(status, usd):
     async def handler(run):
         async with run.reserve(usd=1):
-            raise HTTPError("https://api.test", status, "no", {}, None) if status else TimeoutError
+            if status is None:
+                raise TimeoutError
+            await asyncio.to_thread(post, server.url)
 
-    assert (await testing.run(handler, budget_usd=5)).spent.usd == usd
+    with serving(Http, str(status)) as server:
+        assert (await testing.run(handler, budget_usd=5)).spent.usd == usd
 
 
 def test_threads_together_stay_within_allowance():

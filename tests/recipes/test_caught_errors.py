@@ -23,6 +23,7 @@ from tests.client.failing_servers import (
     timeout_for,
 )
 from tests.client.inspection.codec.round_trips import describe, replayed
+from tests.client.inspection.library_errors.real_errors import post
 from tests.recipes import test_error_outcomes as clients
 from tests.recipes.test_error_outcomes import Send, package
 
@@ -64,7 +65,7 @@ def test_message_keeps_the_connection_that_it_shows() -> None:
 
 
 def test_new_process_rebuilds_errors_of_unloaded_libraries() -> None:
-    errors = [error_from(send, action) for send in [*SENDERS, clients.post] for action in ("429", "refused")]
+    errors = [error_from(send, action) for send in [*SENDERS, post] for action in ("429", "refused")]
     errors.append(package("mcp").MCPError(-32602, "scripted"))
     with serving(Postgres, "23505") as server, refusing() as port:
         errors += [error_of(partial(clients.insert, each)) for each in (server.port, port)]

@@ -10,7 +10,6 @@ import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future
 from functools import cache, partial
-from traceback import clear_frames
 from typing import Any
 
 import pytest
@@ -32,7 +31,7 @@ from tests.client.failing_servers import (
     serving,
     timeout_for,
 )
-from tests.client.inspection.library_errors.real_errors import post
+from tests.client.inspection.library_errors.real_errors import in_own_thread, judge
 
 
 def package(name: str) -> Any:
@@ -48,6 +47,13 @@ def isolated(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("AWS_EC2_METADATA_DISABLED", "true")
     monkeypatch.setenv("AWS_CONFIG_FILE", os.devnull)
     monkeypatch.setenv("AWS_SHARED_CREDENTIALS_FILE", os.devnull)
+
+
+@pytest.fixture(autouse=True, scope="module")
+def imported() -> None:
+    """Import the libraries before the first effect, as a program does."""
+    for name in ("aiohttp", "boto3", "httpx", "openai", "requests"):
+        package(name)
 
 
 @pytest.fixture
@@ -155,7 +161,7 @@ every_client = pytest.mark.parametrize("send", [*HTTP_CLIENTS, *SDKS, with_resen
 
 
 def outcome(send: Send, url: str, timeout: float = PATIENCE) -> str | None:
-    return outcome_of(error_of(lambda: send(url, timeout)))
+    return judge(lambda: send(url, timeout))
 
 
 @every_client
@@ -175,8 +181,9 @@ def test_rejected_request_is_classified_not_done(send: Send, status: str) -> Non
 @every_client
 def test_503_without_retry_after_is_in_doubt_unless_trusted(send: Send) -> None:
     with serving(Http, "503") as server:
+        assert (outcome(send, server.url), server.requests) == ("in_doubt", 1)
         error = error_of(lambda: send(server.url, PATIENCE))
-    assert (outcome_of(error), outcome_of(error, trusts_503=True), server.requests) == ("in_doubt", "not_done", 1)
+    assert outcome_of(error, retries_known=True, trusts_503=True) == "not_done"
 
 
 @pytest.mark.parametrize("library", ["httpx", "requests", "urllib3"])
@@ -184,7 +191,7 @@ def test_503_without_retry_after_is_in_doubt_unless_trusted(send: Send) -> None:
     ("script", "expected"),
     [
         *[([each], "not_done") for each in ("429", "later")],
-        *[(each, "in_doubt") for each in (["200"], ["500"], ["503"], ["303", "404"])],
+        *[(each, "in_doubt") for each in (["200"], ["500"], ["503"])],
     ],
     ids=str,
 )
@@ -247,7 +254,7 @@ def test_timeout_stays_in_doubt_when_fallback_connection_is_refused(send: Send) 
             send(f"http://127.0.0.1:{port}", PATIENCE)
 
     with serving(Http, "hang") as server, refusing() as port:
-        assert outcome_of(error_of(send_with_fallback)) == "in_doubt"
+        assert judge(send_with_fallback) == "in_doubt"
 
 
 def test_pool_timeout_is_classified_not_done() -> None:
@@ -259,7 +266,7 @@ def test_pool_timeout_is_classified_not_done() -> None:
         httpx.Client(limits=limits, timeout=timeout) as client,
         client.stream("POST", server.url),
     ):
-        assert (outcome_of(error_of(lambda: client.post(server.url))), server.requests) == ("not_done", 1)
+        assert (judge(lambda: client.post(server.url)), server.requests) == ("not_done", 1)
 
 
 @pytest.mark.usefixtures("no_backoff")
@@ -273,10 +280,9 @@ def test_default_retries_do_not_hide_doubt_behind_a_429(send: Send, first: str) 
 
 @pytest.mark.usefixtures("no_backoff")
 @pytest.mark.parametrize("send", SDKS)
-def test_refused_connection_after_retries_is_in_doubt(send: Send) -> None:
-    """The error does not show whether the earlier tries were refused, too."""
+def test_retries_that_were_all_refused_are_not_done(send: Send) -> None:
     with refusing() as port:
-        assert outcome(partial(send, retry=True), f"http://127.0.0.1:{port}") == "in_doubt"
+        assert outcome(partial(send, retry=True), f"http://127.0.0.1:{port}") == "not_done"
 
 
 @pytest.mark.parametrize("send", SDKS)
@@ -291,14 +297,14 @@ def test_stripes_global_client_retries_by_default(monkeypatch: pytest.MonkeyPatc
     refund = partial(stripe.Refund.create, charge="ch_1", api_key="sk_test_dummy")
     with serving(Http, "reset", "429") as server:
         monkeypatch.setattr(stripe, "api_base", server.url)
-        assert (outcome_of(error_of(refund)), server.requests) == ("in_doubt", 2)
-        assert outcome_of(error_of(partial(refund, max_network_retries=0))) == "not_done"
+        assert (judge(refund), server.requests) == ("in_doubt", 2)
+        assert judge(partial(refund, max_network_retries=0)) == "not_done"
 
 
 def test_a_stripe_client_without_a_retry_setting_sends_once() -> None:
     with serving(Http, "429") as server:
         client = package("stripe").StripeClient("sk_test_dummy", base_addresses={"api": server.url})
-        assert (outcome_of(error_of(client.v1.refunds.create)), server.requests) == ("not_done", 1)
+        assert (judge(client.v1.refunds.create), server.requests) == ("not_done", 1)
 
 
 @pytest.mark.parametrize("send", [with_openai, with_anthropic])
@@ -317,11 +323,10 @@ def test_outcome_considers_every_attempt_of_urllib3_retry(first: str, expected: 
         assert (outcome(partial(with_requests, retries=retry), server.url), server.requests) == (expected, 3)
 
 
-def test_retried_503_is_in_doubt_unless_trusted() -> None:
+def test_retried_503_is_in_doubt() -> None:
     retry = package("urllib3").Retry(1, allowed_methods=None, status_forcelist=[503])
     with serving(Http, "503", "429") as server:
-        error = error_of(lambda: with_requests(server.url, PATIENCE, retry))
-    assert (outcome_of(error), outcome_of(error, trusts_503=True)) == ("in_doubt", "not_done")
+        assert outcome(partial(with_requests, retries=retry), server.url) == "in_doubt"
 
 
 def test_urllib3_retries_that_never_connect_are_not_done() -> None:
@@ -338,50 +343,60 @@ def test_tenacity_does_not_hide_doubt_behind_a_429(reraise: bool) -> None:
         assert (outcome(send, server.url), server.requests) == ("in_doubt", 2)
 
 
-def with_tenacity(url: str, timeout: float) -> None:
+def test_tenacity_does_not_hide_doubt_behind_a_rejected_query() -> None:
     tenacity = package("tenacity")
-    tenacity.retry(stop=tenacity.stop_after_attempt(1), reraise=True)(post)(url, timeout)
+    with serving(Postgres, "reset") as lossy, refusing() as port:
+        ports = iter((lossy.port, port))
+        send = tenacity.retry(stop=tenacity.stop_after_attempt(2), reraise=True)(lambda: insert(next(ports)))
+        assert (judge(send), lossy.requests) == ("in_doubt", 1)
 
 
-@pytest.mark.parametrize("send", [*HTTP_CLIENTS, *SDKS, with_resend, with_slack, with_tenacity])
-def test_missing_traceback_locals_yield_in_doubt(send: Send) -> None:
-    with refusing() as port:
-        error = each = error_of(lambda: send(f"http://127.0.0.1:{port}", PATIENCE))
-    assert outcome_of(error) == "not_done"
-    while each is not None:
-        clear_frames(each.__traceback__)
-        each = each.__cause__ or each.__context__
-    assert outcome_of(error) == "in_doubt"
+def outcome_in_own_thread(send: Send, url: str) -> str:
+    return judge(lambda: in_own_thread(partial(send, url, PATIENCE)))
+
+
+@every_client
+def test_rejection_in_own_thread_is_in_doubt(send: Send) -> None:
+    with serving(Http, "429") as server:
+        assert outcome_in_own_thread(send, server.url) == "in_doubt"
+
+
+@pytest.mark.parametrize("send", [*HTTP_CLIENTS, with_openai, with_stripe, with_slack])
+def test_refusal_after_a_redirect_in_own_thread_is_in_doubt(send: Send) -> None:
+    with refusing() as port, serving(Http, f"303 http://127.0.0.1:{port}/") as server:
+        assert outcome_in_own_thread(send, server.url) == "in_doubt"
+
+
+@pytest.mark.usefixtures("no_backoff")
+@pytest.mark.parametrize("send", [*SDKS, with_slack])
+def test_retry_in_own_thread_is_in_doubt(send: Send) -> None:
+    with serving(Http, "reset", "429") as server:
+        assert outcome_in_own_thread(partial(send, retry=True), server.url) == "in_doubt"
+    assert server.requests > 1
 
 
 @pytest.mark.parametrize(
     ("send", "path"),
     [
         (with_httpx, "response.status_code"),
-        (with_httpx, "response.history"),
         (with_requests, "response.status_code"),
-        (with_requests, "response.history"),
-        (with_requests, "response.raw._retries"),
-        (with_requests, "response.raw._retries.history"),
         (with_aiohttp, "status"),
-        (with_openai, "request.headers"),
         (with_stripe, "http_status"),
         (with_boto3, "response.ResponseMetadata.HTTPStatusCode"),
-        (with_boto3, "response.ResponseMetadata.RetryAttempts"),
         (with_resend, "code"),
         (with_slack, "response.status_code"),
-        (with_slack, "response._client.retry_handlers"),
     ],
 )
-def test_missing_error_attribute_yields_in_doubt(send: Send, path: str) -> None:
+def test_error_without_its_status_is_no_rejection(send: Send, path: str) -> None:
     with serving(Http, "429") as server:
         error = error_of(lambda: send(server.url, PATIENCE))
-    assert outcome_of(error) == "not_done"
+    assert outcome_of(error, retries_known=True) == "not_done"
     *parents, name = path.split(".")
     fields = vars(error)
     for parent in parents:
         fields = getattr(fields[parent], "__dict__", fields[parent])
     fields["renamed"] = fields.pop(name)
+    assert outcome_of(error, retries_known=True) != "not_done"
     assert outcome_of(error) == "in_doubt"
 
 
@@ -396,7 +411,7 @@ def test_missing_error_attribute_yields_in_doubt(send: Send, path: str) -> None:
 )
 def test_slack_error_is_classified_by_code(send: Send, code: str, expected: str | None) -> None:
     with serving(Http, f"json {json.dumps({'ok': False, 'error': code})}") as server:
-        assert outcome(send, server.url) == expected
+        assert outcome_of(error_of(lambda: send(server.url, PATIENCE)), retries_known=True) == expected
 
 
 @pytest.mark.usefixtures("no_backoff")
@@ -404,8 +419,6 @@ def test_slack_default_retry_keeps_outcome_in_doubt() -> None:
     send = partial(with_slack, retry=True)
     with serving(Http, "reset", "429") as server:
         assert (outcome(send, server.url), server.requests) == ("in_doubt", 2)
-    with serving(Http, 'json {"ok": false, "error": "channel_not_found"}') as server:
-        assert outcome(send, server.url) == "not_done"
 
 
 MCP_SERVER = """

@@ -5,19 +5,14 @@ from functools import partial
 import pytest
 
 from tests.client.failing_servers import Http, refusing, serving
+from tests.client.inspection.library_errors.real_errors import in_own_thread
 from tests.client.models.metering.test_request_log import SCRIPTS, cost_of_block
 from tests.recipes import test_error_outcomes as clients
 
+imported = clients.imported
 isolated = clients.isolated
 no_backoff = clients.no_backoff
 SDKS = [clients.with_openai, clients.with_anthropic, clients.with_boto3]
-
-
-@pytest.fixture(autouse=True)
-def imported():
-    """Import the libraries before the first reservation, as a program does."""
-    for name in ("aiohttp", "boto3", "httpx", "openai"):
-        clients.package(name)
 
 
 @pytest.mark.parametrize("send", clients.HTTP_CLIENTS + SDKS)
@@ -41,3 +36,10 @@ def test_the_retries_of_an_sdk_are_free_if_each_was_rejected(send, script, usd):
 def test_a_refused_connection_costs_nothing(send):
     with refusing() as port:
         assert cost_of_block(send, f"http://127.0.0.1:{port}") == 0
+
+
+@pytest.mark.usefixtures("no_backoff")
+@pytest.mark.parametrize("send", SDKS)
+def test_retry_in_own_thread_is_charged(send):
+    with serving(Http, "reset", "429") as server:
+        assert cost_of_block(lambda *args: in_own_thread(partial(send, *args, retry=True)), server.url) == 1

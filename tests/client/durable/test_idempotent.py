@@ -100,6 +100,23 @@ async def test_idempotent_repeats_only_on_its_authors_word(address, form, send, 
 
 
 @every_form
+@pytest.mark.parametrize("script", [["not json"], ["reset", "429"]], ids=str)
+async def test_trusting_function_doubts_http_error_after_a_write(address, form, script):
+    def send():
+        with contextlib.suppress(httpx2.TransportError):
+            return httpx2.post(server.url, trust_env=False).json()
+        return httpx2.post(server.url, trust_env=False).raise_for_status()
+
+    with serving(Http, *script) as server:
+        async with decorated(form, address, send, other_errors="not_done") as call:
+            with pytest.raises((ValueError, httpx2.HTTPStatusError)):
+                await call()
+            with pytest.raises(UNKNOWN):
+                await call()
+    assert server.requests == len(script)
+
+
+@every_form
 async def test_any_exception_leaves_the_key_in_doubt(address, form, mail):
     def send():
         mail.received.append("ann")  # Tenure cannot observe this write.

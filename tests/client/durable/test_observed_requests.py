@@ -9,6 +9,7 @@ import requests
 import tenure
 from tenure import testing
 
+from tests.client.durable.failing_effects import post
 from tests.client.durable.http_libraries import every_library, run_effect, with_requests
 from tests.client.durable.support import Async
 from tests.client.failing_servers import Http, refusing, serving
@@ -193,3 +194,17 @@ connection.getresponse()
 """
     with serving(Http, "200") as server:
         assert subprocess.check_output([sys.executable, "-c", program, str(server.port)]).strip() == b"POST"
+
+
+@pytest.mark.parametrize("decorate", [tenure.step, lambda inner: tenure.effect(inner, one_write=True)])
+def test_rejection_of_an_inner_call_is_observed(decorate):
+    @decorate
+    def inner():
+        post(server)
+
+    @tenure.effect(one_write=True)
+    def outer():
+        inner()
+
+    with serving(Http, "429", "200") as server:
+        assert testing.run(lambda run: outer(), attempts=2).state == "succeeded"

@@ -142,11 +142,11 @@ async def test_queue_delivers_each_message_at_most_once(kind, script, state, opt
 
 
 @pytest.mark.gate
-@pytest.mark.parametrize(("one_write", "state"), [(False, "held"), (True, "succeeded")])
-async def test_rejection_behind_a_queue_needs_one_write(one_write, state):
+@pytest.mark.parametrize("one_write", [False, True])
+async def test_rejection_behind_a_queue_is_in_doubt(one_write):
     chat = Chat({1: 429, 3: 429})
-    assert (await run_all(Worker(chat, 6).send, 6, one_write=one_write)).state == state
-    assert (max(chat.delivered.values()), chat.delivered.total()) == (1, 6 if one_write else 4)
+    assert (await run_all(Worker(chat, 6).send, 6, one_write=one_write)).state == "held"
+    assert (max(chat.delivered.values()), chat.delivered.total()) == (1, 4)
 
 
 async def test_swallowed_loss_behind_a_queue_is_one_doubt():
@@ -261,7 +261,7 @@ async def test_cancellation_during_the_wait_keeps_the_success():
 
 
 @pytest.mark.gate
-@pytest.mark.parametrize(("status", "state"), [(200, "succeeded"), (429, "succeeded"), ("lost", "held")])
+@pytest.mark.parametrize(("status", "state"), [(200, "succeeded"), (429, "held"), ("lost", "held")])
 def test_pool_started_by_a_plain_effect_sends_once(status, state, monkeypatch):
     chat = Chat({1: status})
     is_queued, is_open, has_returned = (threading.Event() for _ in range(3))
@@ -294,7 +294,7 @@ def test_pool_started_by_a_plain_effect_sends_once(status, state, monkeypatch):
 
     with ThreadPoolExecutor(3) as pool:
         assert testing.run(lambda run: list(pool.map(send, (0, 1))), attempts=2).state == state
-    assert chat.delivered == Counter((0, 1))
+    assert chat.delivered == Counter({0: 1, 1: status != 429})
 
 
 def break_down(*_, **__):

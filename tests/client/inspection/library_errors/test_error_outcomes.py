@@ -10,6 +10,7 @@ import subprocess
 import sys
 import threading
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -34,7 +35,7 @@ from tests.client.failing_servers import (
     serving,
     timeout_for,
 )
-from tests.client.inspection.library_errors.real_errors import call_grpc, linked, post
+from tests.client.inspection.library_errors.real_errors import call_grpc, in_own_thread, judge, linked, post
 
 
 @pytest.mark.parametrize(
@@ -128,24 +129,32 @@ print(*sorted({"aiohttp", "httpx", "requests", "smtplib", "urllib3"} & set(sys.m
 )
 def test_urllib_errors_are_classified(script: list[str], expected: str) -> None:
     with serving(Http, *script) as server:
-        assert outcome_of(error_of(lambda: post(server.url, timeout_for(*script)))) == expected
+        assert judge(lambda: post(server.url, timeout_for(*script))) == expected
 
 
 @pytest.mark.parametrize(("action", "expected"), [("503", "in_doubt"), ("later", "not_done")])
 def test_503_is_not_done_only_with_retry_after(action: str, expected: str) -> None:
     with serving(Http, action) as server:
         error: Any = error_of(lambda: post(server.url))
-    assert outcome_of(error) == outcome_of_response(error.fp) == expected
-    assert outcome_of(error, trusts_503=True) == outcome_of_response(error.fp, trusts_503=True) == "not_done"
+    assert outcome_of(error, retries_known=True) == outcome_of_response(error.fp) == expected
+    assert outcome_of(error, retries_known=True, trusts_503=True) == "not_done"
+    assert outcome_of_response(error.fp, trusts_503=True) == "not_done"
+
+
+def test_unobserved_http_error_is_in_doubt() -> None:
+    with refusing() as port, serving(Http, "429") as server:
+        for url in (server.url, f"http://127.0.0.1:{port}"):
+            assert judge(partial(post, url)) == "not_done"
+            assert judge(partial(in_own_thread, partial(post, url))) == "in_doubt"
 
 
 def test_urllib_connect_failure_is_not_done(monkeypatch: pytest.MonkeyPatch) -> None:
     with not_accepting() as port:
-        assert outcome_of(error_of(lambda: post(f"http://127.0.0.1:{port}", TIMEOUT))) == "not_done"
+        assert judge(lambda: post(f"http://127.0.0.1:{port}", TIMEOUT)) == "not_done"
     with refusing() as port:
-        assert outcome_of(error_of(lambda: post(f"http://127.0.0.1:{port}"))) == "not_done"
+        assert judge(lambda: post(f"http://127.0.0.1:{port}")) == "not_done"
         break_name_lookup(monkeypatch)
-        assert outcome_of(error_of(lambda: post(f"http://localhost:{port}"))) == "not_done"
+        assert judge(lambda: post(f"http://localhost:{port}")) == "not_done"
 
 
 def test_timeout_stays_in_doubt_when_fallback_connection_is_refused() -> None:
@@ -156,13 +165,13 @@ def test_timeout_stays_in_doubt_when_fallback_connection_is_refused() -> None:
             post(f"http://127.0.0.1:{port}")
 
     with serving(Http, "hang") as server, refusing() as port:
-        assert outcome_of(error_of(send)) == "in_doubt"
+        assert judge(send) == "in_doubt"
 
 
 @pytest.mark.parametrize("action", ["hang", "reset", "garbage"])
 def test_failed_tls_handshake_is_classified_not_done(action: str) -> None:
     with serving(Handler, action) as server:
-        assert outcome_of(error_of(lambda: post(f"https://127.0.0.1:{server.port}", timeout_for(action)))) == "not_done"
+        assert judge(lambda: post(f"https://127.0.0.1:{server.port}", timeout_for(action))) == "not_done"
 
 
 def test_a_tls_error_is_in_doubt_only_after_the_handshake(tmp_path: Path) -> None:
@@ -172,7 +181,7 @@ def test_a_tls_error_is_in_doubt_only_after_the_handshake(tmp_path: Path) -> Non
     trusting = ssl.create_default_context(cafile=tmp_path / "ca.pem")
     trusting.check_hostname = False
     with serving(Http, "garbage", tls=tls) as server:
-        assert outcome_of(error_of(lambda: post(server.url))) == "not_done"
+        assert judge(lambda: post(server.url)) == "not_done"
         assert server.requests == 0
         error = error_of(lambda: post(server.url, tls=trusting))
         assert isinstance(error, ssl.SSLError)
@@ -182,7 +191,8 @@ def test_a_tls_error_is_in_doubt_only_after_the_handshake(tmp_path: Path) -> Non
 @pytest.mark.parametrize(
     ("action", "expected"),
     [
-        *[(each, "not_done") for each in ("greeting hang", "greeting 554", "rcpt 550", "rcpt 421", "rcpt reset")],
+        *[(each, "not_done") for each in ("greeting hang", "greeting 554")],
+        *[(each, "in_doubt") for each in ("rcpt 550", "rcpt 421", "rcpt reset")],
         *[(each, "not_done") for each in ("message 451", "message 554")],
         *[(each, "in_doubt") for each in ("message hang", "message reset", "message close", "message ???")],
         ("quit 421", "in_doubt"),
@@ -200,7 +210,10 @@ def test_smtplib_errors_are_classified(action: str, expected: str) -> None:
             smtp.sendmail("shop@example.com", ["ada@example.com"], "Hello")
 
     with serving(Smtp, action) as server:
-        assert outcome_of(error_of(send)) == expected
+        assert judge(send) == expected
+    if expected == "in_doubt":
+        with serving(Smtp, action) as server:
+            assert outcome_of(error_of(send)) == "in_doubt"
 
 
 def test_an_email_that_some_recipients_got_is_in_doubt() -> None:
@@ -210,7 +223,7 @@ def test_an_email_that_some_recipients_got_is_in_doubt() -> None:
         raise smtplib.SMTPRecipientsRefused(refused)
 
     with serving(Smtp, "message 250") as server:
-        assert outcome_of(error_of(send)) == "in_doubt"
+        assert judge(send) == "in_doubt"
 
 
 @pytest.mark.parametrize(

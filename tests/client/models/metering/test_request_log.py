@@ -10,6 +10,7 @@ import tenure
 from tenure import testing
 
 from tests.client.failing_servers import PATIENCE, Http, refusing, serving
+from tests.client.inspection.library_errors.real_errors import in_own_thread
 
 # What the server does with each request of one block, and the dollars that the block costs.
 SCRIPTS = [
@@ -90,3 +91,8 @@ def test_deferral_after_paid_request_still_charges_reservation():
     with serving(Http, "200") as server:
         ended = testing.run(handler, budget_usd=5)
     assert (ended.state, ended.spent.usd) == ("not_now", 1)
+
+
+def test_unobserved_rejection_is_charged():
+    with serving(Http, "429") as server:
+        assert cost_of_block(lambda *args: in_own_thread(lambda: with_urllib(*args)), server.url) == 1

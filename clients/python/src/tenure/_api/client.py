@@ -151,7 +151,8 @@ class IdempotentOptions(TypedDict, total=False):
     other_errors: ErrorOutcome | None
     """The outcome of an unrecognized exception. Defaults to "in_doubt".
 
-    "not_done" frees the key without proof, also after any rejection. A returned HTTP error response is then not raised.
+    "not_done" frees the key without proof, also after a rejection, unless an HTTP error follows a write that may have
+    succeeded. A returned HTTP error response is then not raised.
     """
     one_write: bool
     """States that the function makes only one write, so that a rejection frees the key. See `tenure.effect`."""

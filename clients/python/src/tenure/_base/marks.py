@@ -12,6 +12,8 @@ class Mark(Enum):
     STOPPED_A_REQUEST = "_stopped_a_request"
     # That request was an SDK's retry, whose earlier try may have been processed.
     STOPPED_A_RETRY = "_stopped_a_retry"
+    # An observed library raised this error while it opened a connection, so it had sent no request on it.
+    FAILED_TO_CONNECT = "_failed_to_connect"
     # This error or cancellation ended a wait for a limit or a budget, so the waiting request was not sent.
     ENDED_A_WAIT = "_ended_a_wait"
     # This deferral waits for a model that has failed, which the request itself may have caused.

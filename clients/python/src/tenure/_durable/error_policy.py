@@ -34,7 +34,7 @@ REDIRECTED = "A server had answered the write with a redirect, so it may have ha
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ErrorPolicy:
-    """Judges the function of one attempt. ``call`` is None for an idempotent function that needs no proof."""
+    """Judges the function of one attempt. ``call`` is None for an idempotent function that may repeat."""
 
     is_tool: bool = False  # True if a function that has not written may report errors, or defer
     has_one_write: bool = False
@@ -46,6 +46,8 @@ class ErrorPolicy:
     def error_in(self, value: object, call: Call | None, *, may_repeat: bool) -> BaseException | None:
         """Return the failure behind a normal return: a rejected inner call, an error response or a failed request."""
         status = status_of(value)
+        if self.trusts_other_errors:  # Its requests are observed only to judge an error.
+            call = None
         if call is not None and call.rejection is not None:
             return call.rejection
         # 307 and 308 ask for the same request at another address, so they are no success.
@@ -120,9 +122,10 @@ class ErrorPolicy:
             return Evidence.STATED
         if not isinstance(error, Exception) and not self.has_one_write:
             return Evidence.NONE  # A cancellation in a queue may also have cut short a write in another task.
-        if call is not None and call.may_have_acted:
+        if call is not None and call.may_have_acted and not self.trusts_other_errors:
             return Evidence.NONE
-        outcome = outcome_of(error, handled=handled, retries_known=call is not None and call.requests.shows_tries)
+        retries_known = call is not None and call.requests.shows_tries and not call.has_written
+        outcome = outcome_of(error, handled=handled, retries_known=retries_known)
         if outcome == "not_done":
             is_stated = any(map(_use_not_done, _list_causes(error, handled)))
             return Evidence.STATED if is_stated else Evidence.REJECTED

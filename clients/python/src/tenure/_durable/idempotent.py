@@ -87,7 +87,6 @@ class Idempotency:
             "timeout": timeout,
         }
         trusts_errors = other_errors == "not_done" and not may_repeat
-        self._needs_proof = not (may_repeat or trusts_errors)
         self._policy = ErrorPolicy(
             has_one_write=one_write or trusts_errors,
             final_errors=final_errors,
@@ -163,7 +162,7 @@ class Idempotency:
         self, driver: Driver, options: EffectOptions, begun: Attempt | SyncAttempt, function: functools.partial[Any]
     ) -> Any:
         attempt = state_of(begun)
-        if not self._needs_proof:
+        if self._owner_loss == "retry":
             return await perform(driver, options, attempt, function)
         call = Call(attempt.key, getattr(function.func, "__name__", attempt.key))
         token = idempotent_call.set(call)

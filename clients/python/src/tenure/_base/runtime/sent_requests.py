@@ -32,6 +32,10 @@ class SentEmail(SentRequest):
     is_lmtp: bool = False
 
 
+class FailedConnection(SentRequest):
+    """A request that was never sent, and of which nothing else is known."""
+
+
 def start_email(connection: object) -> None:
     vars(connection)[_RECIPIENTS] = []
 

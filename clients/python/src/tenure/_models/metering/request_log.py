@@ -89,7 +89,7 @@ def cause_of(error: BaseException | str | None) -> str:
         return f"http_{status}"
     if any("Timeout" in kind.__name__ for kind in type(error).__mro__):
         return "timeout"
-    return "connection" if outcome_of(error, trusts_503=True) == IN_DOUBT else "error"
+    return "connection" if outcome_of(error, retries_known=True, trusts_503=True) == IN_DOUBT else "error"
 
 
 def was_rejected(error: BaseException, *, retries_known: bool = False) -> bool:

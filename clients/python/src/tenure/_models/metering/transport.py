@@ -18,13 +18,7 @@ from typing import Any, Self
 from tenure._base.runtime.drivers import IN_LOOP, IN_THREAD, Driver, await_if_needed, run_blocking
 from tenure._durable.attachment import current_run
 from tenure._durable.calls import current_call
-from tenure._inspection.library_errors.error_outcomes import (
-    NOT_DONE,
-    RETRY_HEADER,
-    Outcome,
-    outcome_of,
-    outcome_of_status,
-)
+from tenure._inspection.library_errors.error_outcomes import NOT_DONE, Outcome, outcome_of, outcome_of_status
 from tenure._jobs import views
 from tenure._jobs.library_errors.provider_errors import LEFT_LIMIT, is_own_error
 from tenure._jobs.library_errors.rejections import add_base, carried
@@ -40,6 +34,8 @@ from tenure._models.providers.outages import RunRequests
 
 # The request extension that keeps a second metered transport from counting the same request.
 METERED = "tenure_metered"
+# The SDKs of OpenAI and Anthropic count the earlier tries of a request in this header.
+RETRY_HEADER = "x-stainless-retry-count"
 ERROR_BYTES_MAX = 1 << 16
 # The caller receives the decoded body, which these headers no longer describe.
 ENCODING_HEADERS = (b"content-encoding", b"content-length")
@@ -112,7 +108,7 @@ class Exchange:
     def fail(self, call: MeteredCall, error: BaseException) -> None:
         """End the call after the transport has raised ``error``."""
         call.report(error)
-        outcome = outcome_of(error, handled=self._handled, trusts_503=True)
+        outcome = outcome_of(error, handled=self._handled, retries_known=True, trusts_503=True)
         _end(call, outcome)
         self._note_error(error, is_free=outcome == NOT_DONE)
 

@@ -91,7 +91,8 @@ def _unwrap(error: BaseException) -> BaseException:
     if not is_wrapper or cause is None:
         return error
     is_mcp_failure = type(error).__module__.startswith("langchain.mcp") and error.__cause__ is not None
-    if is_mcp_failure or find_stop(cause) is not None or outcome_of(cause, trusts_503=True) == IN_DOUBT:
+    is_in_doubt = outcome_of(cause, retries_known=True, trusts_503=True) == IN_DOUBT
+    if is_mcp_failure or find_stop(cause) is not None or is_in_doubt:
         return cause
     return error
 

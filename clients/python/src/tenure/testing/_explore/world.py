@@ -173,7 +173,7 @@ class World:
             try:
                 yield
             except Exception as error:
-                if outcome_of(error, handled=error.__context__) == "in_doubt":
+                if outcome_of(error, handled=error.__context__, retries_known=True) == "in_doubt":
                     observer.after_call(name, MockCall(args, kwargs))
                 raise
             observer.after_call(name, MockCall(args, kwargs))

@@ -20,10 +20,9 @@ serves a tested guarantee, and ``TENURE_DISABLE_PATCHES`` turns it off by name (
   It wraps ``create_task`` and ``get_task_factory`` of asyncio and uvloop, so that ``sys.exit`` in a handler's task
   ends only its run or term.
 
-One technique cannot be turned off. requests.py wraps the methods of HTTP libraries that send a request, to learn
-whether a reservation was billed, and whether an effect may have happened. For effects, it also wraps ``mail``,
-``rcpt`` and ``data`` of smtplib. A metered client wraps the handshake of ``websockets``, to warn about model calls that
-bypass it.
+One technique cannot be turned off. requests.py wraps the methods of HTTP libraries and smtplib that connect or send a
+request, to learn whether a reservation was billed, and whether an effect may have happened. A metered client wraps the
+handshake of ``websockets``, to warn about model calls that bypass it.
 
 ``_jobs/commands/guard.py`` also calls ctypes and exits, but in a process of its own, or on behalf of the CLI.
 """
