@@ -6,6 +6,7 @@ import dataclasses
 import functools
 import http.server
 import inspect
+import itertools
 import json
 import threading
 import uuid
@@ -22,6 +23,7 @@ from tests.support.waiting import eventually
 
 OPTIONS = {"owner": "a", "runbook_url": "https://wiki.example/a", "retry_initial": 0.01}
 ENDED = range(job_pb2.OCCURRENCE_STATE_SUCCEEDED, 100)
+tenure.resource(itertools.count)  # It stands for a model, whose answers differ in every call.
 
 
 @tenure.resource
@@ -128,9 +130,11 @@ class Job:
         return doubt
 
     async def accept_new_path(self):
+        await self.answer(resolution=dedup_pb2.RESOLUTION_RETRY, new_path=True)
+
+    async def answer(self, **answer):
         doubt = await self.doubt()
-        request = dedup_pb2.ResolveRecordRequest(tenant="default", key=doubt.key, attempt=doubt.attempt, new_path=True)
-        request.resolution = dedup_pb2.RESOLUTION_RETRY
+        request = dedup_pb2.ResolveRecordRequest(tenant="default", key=doubt.key, attempt=doubt.attempt, **answer)
         request.actor = "ann"
         request.reason = "checked"
         await dedup_pb2_grpc.DedupServiceStub(self.channel).ResolveRecord(request, timeout=10)

@@ -88,7 +88,7 @@ async def test_each_repeated_step_call_has_its_own_result(start, style, key):
     numbers = itertools.count()
     seen = []
 
-    @style.step(key=key, varies=["noise", "numbers"] if key else "numbers")
+    @style.step(key=key, varies="noise" if key else ())
     def sample(prompt, noise):
         if (number := next(numbers)) == 1:
             raise ConnectionError
@@ -111,7 +111,7 @@ async def test_each_repeated_step_call_has_its_own_result(start, style, key):
 async def test_step_calls_are_numbered_per_enclosing_call(start, style):
     numbers = itertools.count()
     seen = []
-    sample = style.step(lambda: next(numbers), varies="numbers")
+    sample = style.step(lambda: next(numbers))
 
     @style.step
     async def ask(customer):

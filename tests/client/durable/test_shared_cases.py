@@ -39,7 +39,7 @@ def list_cases(table):
 def build(value):
     match value:
         case {"$class": name, **fields}:
-            instance = type(name, (), {})()
+            instance = tenure.data(type(name, (), {}))()
             vars(instance).update(build(fields))
             return instance
         case {"$now": form}:
@@ -77,6 +77,7 @@ def test_other_inputs_match_the_table(case):
     assert sorted(named[1].split(", ") if named else ()) == sorted(case["differ"])
 
 
+@tenure.resource
 class Program:
     def __init__(self):
         self.starts = []

@@ -36,7 +36,7 @@ async def test_second_lost_step_does_not_hide_the_first(start, style, mail, monk
 @pytest.mark.parametrize("value", ["x" * 1_000_000, iter(("a", "stream"))], ids=["large", "stream"])
 async def test_unstorable_result_reaches_its_caller(address, caplog, value):
     seen = []
-    make = tenure.step(lambda: value, name="make")
+    make = tenure.step(lambda: value, name="make", varies="value")
     async with triggered(address, lambda run: seen.append(make())) as job:
         (entry,) = (await job.reaches("SUCCEEDED")).progress.entries
     assert seen[0] is value and entry.state == job_pb2.PROGRESS_STATE_NOT_STORED

@@ -16,6 +16,7 @@ QUIET_S = (0.05, 1.0)
 SEARCH_S = 3.0
 
 
+@tenure.resource
 class Research:
     """Two steps, and a timeout that ends during the second. The first attempt finds out how long that timeout is."""
 

@@ -20,6 +20,7 @@ def play(style, handler, **given):
     return run_in_memory(style, handler, **{"attempts": 5} | given)
 
 
+@tenure.resource
 class Bank:
     """Recognizes a repeated charge. The first one of each order in ``slow`` arrives, and then times out."""
 
