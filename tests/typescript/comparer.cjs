@@ -2,7 +2,7 @@
 
 const [client, address, bank, version] = process.argv.slice(2);
 const load = require("node:module").createRequire(`${client}/package.json`);
-const { Agent, NotDone, Permanent, effect, step } = load("./dist/index.js");
+const { Agent, NotDone, Permanent, data, effect, step } = load("./dist/index.js");
 
 const isFirst = version === "first";
 const cents = isFirst ? 20 : 50;
@@ -25,6 +25,8 @@ class Account {
     this.address = { city: "Oslo" };
   }
 }
+
+data?.(Account); // Releases before 0.11.0 have no marks.
 
 function draft() {
   report(`draft-${this.customer}`);

@@ -47,7 +47,7 @@ agent.job("approved", async () => {
 });
 
 agent.job("run_keys", async (run) => {
-  // Release 0.9.0 can repeat a later release's call only if that has compared nothing but the arguments.
+  // Release 0.9.0 can repeat a call of 0.10.0 only if that has compared nothing but the arguments.
   const send = agent.idempotent((to) => console.log(`key-${to}`), { key: (to) => run.key(to), payload: (to) => [to] });
   await send("al");
   await stopHalfway();

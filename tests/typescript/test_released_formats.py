@@ -13,7 +13,7 @@ from tenure.v1 import job_pb2
 
 from scripts import releases
 from tests.upgrade.cluster import NOW, Cluster, cluster
-from tests.upgrade.deploys import DEPLOYS
+from tests.upgrade.deploys import DEPLOYS, OLD, TODAY
 from tests.upgrade.fleet import start
 from tests.upgrade.test_replay import SHOPPER, Worker, continue_all, list_occurrences, run_until_idle, trigger_all
 from tests.upgrade.test_reused_ids import assert_gets_the_freed_session
@@ -76,7 +76,8 @@ async def test_unfinished_occurrences_of_the_release_finish(build: Build, tmp_pa
 async def test_rolling_deploy_needs_no_hold(
     build: Build, first: str, second: str, sidecar: str, tmp_path: Path
 ) -> None:
-    workers = [SHOPPER, CALLS, RUN_KEYS]
+    # Release 0.9.0 compares every byte of an idempotent call's fingerprint, so it rejects the keys of today's client.
+    workers = [SHOPPER, CALLS] if (first, second) == (TODAY, OLD) else [SHOPPER, CALLS, RUN_KEYS]
     begins, continues = build(first), build(second)
     async with cluster(tmp_path / "c", ["n1"]) as nodes:
         await start(nodes, NOW if sidecar == "today" else releases.get(sidecar))

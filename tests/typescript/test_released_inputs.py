@@ -31,13 +31,20 @@ def program(build):  # noqa: F811
 @both_directions
 async def test_same_inputs_need_no_hold(program, first, second, sidecar, tmp_path):
     async with deploy_of(program, sidecar, tmp_path) as deploy:
-        await deploys.check_same_inputs(deploy, first, second, JOBS, HALVES)
+        jobs, halves = JOBS, HALVES
+        if first == TODAY:  # A release asks for this approval again, as the next test shows.
+            jobs, halves = [job for job in JOBS if job != "approved"], (HALVES[0], HALVES[1].replace("pay-out-7", ""))
+        await deploys.check_same_inputs(deploy, first, second, jobs, halves)
 
 
 @both_directions
 async def test_approval_of_an_inner_object(program, first, second, tmp_path):
     async with deploy_of(program, "unfinished", tmp_path) as deploy:
-        await deploys.check_further_approval(deploy, first, second)
+        await deploy.trigger("approved-further")
+        for client in [first, second] if first == TODAY else [first]:
+            assert await deploy.work(client, "first") == []
+            await deploy.retry("approved-further")
+        assert await deploy.work(second, "second") == ["pay-out-8"]
 
 
 @pytest.mark.parametrize("sidecar", [OLD, *SIDECARS])

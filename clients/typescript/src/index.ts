@@ -13,6 +13,7 @@ export type { Cost } from "./base/amounts.js";
 export type { ChangeOptions } from "./base/audit.js";
 export type { Duration } from "./base/durations.js";
 export * from "./base/errors.js";
+export { data, resource } from "./base/inputs/marks.js";
 export type { Logger } from "./base/log.js";
 export { NotNow, type NotNowOptions, Permanent, Retry, type RetryOptions } from "./base/outcomes.js";
 export type { EffectOptions, KeyOptions } from "./durable/forms/decorators.js";

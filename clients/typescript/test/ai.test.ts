@@ -13,7 +13,7 @@ import {
   wrapLanguageModel,
 } from "ai";
 import { z } from "zod";
-import { effect, meteredFetch, NotDone, NotNow, RecordUnknown, type Run, step } from "../src/index.js";
+import { data, effect, meteredFetch, NotDone, NotNow, RecordUnknown, type Run, step } from "../src/index.js";
 import { type DurableOptions, durable } from "../src/integrations/ai/index.js";
 import { runHandler } from "../src/integrations/testing/index.js";
 import { currentRun } from "../src/jobs/current.js";
@@ -462,7 +462,11 @@ describe("identity", { concurrency: true }, () => {
   const CUSTOMERS: Record<string, (name: string) => [object, DurableOptions?]> = {
     message: (name) => [{ prompt: name }],
     "system prompt": (name) => [{ system: `${name} at ${new Date().toISOString()}` }],
-    context: (name) => [{ experimental_context: { name, now: Date.now() }, runtimeContext: { name, now: Date.now() } }],
+    context: (name) => [
+      { experimental_context: { name, now: Date.now() }, runtimeContext: { name, now: Date.now() } },
+      { varies: "context.now" },
+    ],
+    "private field": (name) => [{ experimental_context: { _name: name }, runtimeContext: { _name: name } }],
     key: (name) => [{ prompt: String(Math.random()) }, { key: name }],
     name: (name) => [{}, { name }],
     history: (name) => [
@@ -475,8 +479,8 @@ describe("identity", { concurrency: true }, () => {
     ],
     list: (name) => [{ experimental_context: { ids: [name] }, runtimeContext: { ids: [name] } }],
     instance: (name) => {
-      const context = { customer: Object.assign(new (class {})(), { id: name, sent: String(Math.random()) }) };
-      return [{ experimental_context: context, runtimeContext: context }];
+      const context = { customer: Object.assign(new (data(class {}))(), { id: name, sent: String(Math.random()) }) };
+      return [{ experimental_context: context, runtimeContext: context }, { varies: "context.customer.sent" }];
     },
   };
   for (const [how, customer] of Object.entries(CUSTOMERS)) {
@@ -495,6 +499,52 @@ describe("identity", { concurrency: true }, () => {
         return Promise.all((run.attempt === 1 ? ["ann", "bob"] : ["bob", "ann"]).map(serve));
       });
       assert.deepEqual([results.flat(), shop.paid.length], [["ann", "bob", "bob", "ann"], 4]);
+    });
+  }
+
+  const withContext = (context: object) => ({ experimental_context: context, runtimeContext: context });
+
+  test("another context holds a loop before its first turn", async (t) => {
+    const { shop, settings } = await setUp(t, [["email"]]);
+    const serve = (run: Run) => generate({ ...settings, ...withContext({ _amount: run.attempt * 20.5 }) });
+    assert.match((await runAgain(serve, "held")).error, /another value of context._amount,.* to its adapter/);
+    assert.deepEqual([shop.paid, shop.done], [[0, 1], ["email"]]);
+  });
+
+  test("a retry with the context that its tools have changed continues", async (t) => {
+    const { shop, settings } = await setUp(t, [["act"]], { "turn 1": [400] });
+    const context = { total: 0.5 };
+    const tools = only(using((own: typeof context) => callShop(shop.url, "act").then(() => own.total++)));
+    const serve = () => generate({ ...settings, ...withContext(context), toolsContext: { act: context }, tools });
+    const { state } = await runHandler(() => serve().catch(serve));
+    assert.deepEqual([state, shop.done, context.total], ["succeeded", ["act"], 1.5]);
+  });
+
+  for (const [how, first] of Object.entries({ new: {}, changed: { tier: "free" } })) {
+    test(`a ${how} field is named, and varies continues the recorded loop`, async (t) => {
+      const { shop, settings } = await setUp(t, [["email"], ["note"]], { "turn 1": [400] });
+      const deployed: DurableOptions = {};
+      const job = await start(t, sidecar, (run) => {
+        const context = { ticket: "T-1", ...(run.attempt === 1 ? first : { tier: "pro" }) };
+        return generate({ ...settings, ...withContext(context) }, deployed);
+      });
+      const { held, error } = await job.ended();
+      assert.ok(held);
+      assert.match(
+        error,
+        /agent "agent" has started a new loop, because context.tier .*\{ varies: "context.tier" \}.*\{ key \}/,
+      );
+      assert.doesNotMatch(error, /work list|free|"pro"/);
+      deployed.varies = "context.tier";
+      await settle(t, sidecar, job.name, "completed");
+      await eventually(async () => (await job.ended()).state === "succeeded");
+      assert.deepEqual(
+        [shop.paid, shop.done],
+        [
+          [0, 0, 1, 2],
+          ["email", "note"],
+        ],
+      );
     });
   }
 

@@ -93,11 +93,14 @@ describe("on a sidecar", { concurrency: true }, () => {
   test("an approval binds the data of this", async (t) => {
     const { mail, pay } = await setUp(t);
     const job = await start(t, sidecar, (run) =>
-      pay.call({ usd: run.attempt === 1 ? 10 : 9000, apiKey: run.id }, "ann"),
+      pay.call({ usd: run.attempt === 1 ? 10 : 9000, apiKey: "hunter2" }, "ann"),
     );
     for (const usd of [10, 9000]) {
       const [request = assert.fail()] = await requestsOf(job.name);
-      assert.deepEqual([JSON.parse(request.arguments), mail.accepted], [{ this: { usd }, arguments: "ann" }, []]);
+      assert.deepEqual(
+        [JSON.parse(request.arguments), mail.accepted],
+        [{ this: { usd, apiKey: "***" }, arguments: "ann" }, []],
+      );
       await operator.decideApproval(request, { approve: true });
     }
     assert.deepEqual([(await job.ended()).state, mail.accepted], ["succeeded", ["ann"]]);
@@ -215,7 +218,7 @@ describe("in memory", { concurrency: true }, () => {
     const mistakes = [
       [pay("yes", 1), /approval must be true, false or a function/],
       [pay(() => {}, 1), /must be true or false, not undefined/],
-      [pay(true, new URL(mail.url)), /cannot be shown/],
+      [pay(true, new WeakMap()), /nothing says whether to compare/],
       [pay(true, "x".repeat(800_000)), /Pass a reference/],
     ] as const;
     for (const [handler, message] of mistakes) assert.match((await runHandler(handler)).error, message);

@@ -5,6 +5,7 @@ import { setImmediate as nextIteration } from "node:timers/promises";
 import { createOpenAI } from "@ai-sdk/openai";
 import { generateText } from "ai";
 import {
+  data,
   type Handler,
   InvalidArgument,
   NotDone,
@@ -182,6 +183,7 @@ describe("identity", { concurrency: 4 }, () => {
     assert.deepEqual([state, accepted.sort()], ["succeeded", ["ann", "bob"]]);
   });
 
+  @data
   class Invoice {
     constructor(
       readonly to: string,
@@ -259,14 +261,17 @@ describe("identity", { concurrency: 4 }, () => {
     assert.deepEqual([state, accepted.sort()], ["succeeded", CUSTOMERS]);
   });
 
-  test("a framework's context needs a key if it is used", async () => {
-    const context = { log: () => {} };
+  test("a framework's context needs a mark or varies if it is used", async () => {
+    const context = { log: new (class Log {})() };
     const ignoring = effect("refund", ({ order }: { order: number }) => order) as (...args: unknown[]) => unknown;
     assert.equal((await runHandler(() => ignoring({ order: 7 }, context))).result, 7);
     const refund = ({ order }: { order: number }, _: typeof context) => order;
     const { error } = await runHandler(() => effect("refund", refund)({ order: 7 }, context));
-    assert.match(error, /arguments\[1\]\.log is not plain data.*pass \{ key \}/);
-    assert.equal((await runHandler(() => effect("refund", refund, { key: "order" })({ order: 7 }, context))).result, 7);
+    assert.match(error, /compare _\.log \(Log\).*resource\(Log\)$/);
+    assert.equal(
+      (await runHandler(() => effect("refund", refund, { key: "order", varies: "1" })({ order: 7 }, context))).result,
+      7,
+    );
   });
 
   test("default and rest parameters identify a call", async () => {

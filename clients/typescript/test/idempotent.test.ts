@@ -10,6 +10,7 @@ import { BeginOutcome } from "../src/base/generated/tenure/v1/dedup_pb.js";
 import { silent } from "../src/base/log.js";
 import {
   Agent,
+  data,
   type IdempotentOptions,
   InvalidArgument,
   NotNow,
@@ -19,6 +20,7 @@ import {
   RecordUnknown,
   Retry,
   type Run,
+  resource,
 } from "../src/index.js";
 import { currentRun } from "../src/jobs/current.js";
 import { replay } from "../src/session/records/records.js";
@@ -35,8 +37,8 @@ before(async () => {
 });
 after(() => sidecar.stop());
 
-function newAgent(t: TestContext): Agent {
-  const agent = new Agent("tests", { address: sidecar.address, ...PATIENT, logger: silent });
+function newAgent(t: TestContext, name = "tests"): Agent {
+  const agent = new Agent(name, { address: sidecar.address, ...PATIENT, logger: silent });
   t.after(() => agent.close());
   return agent;
 }
@@ -59,7 +61,7 @@ test("an idempotent function takes effect once for all agents, and closing waits
   type Order = { id: string; cents: number };
   const key = (order: Order) => order.id;
   let finish: ((receipt: string) => void) | undefined;
-  const slow = (_: Order) => new Promise<string>((done) => (finish = done));
+  const slow = resource((_: Order) => new Promise<string>((done) => (finish = done)));
   const charged = first.idempotent(slow, { key })({ id: "o1", cents: 5 });
   await eventually(() => finish);
   const closed = first.close();
@@ -77,6 +79,8 @@ test("a key answers no other function, named or not", async (t) => {
   const refund = async (_order: number) => "refunded";
   for (const [first, second] of [
     [charge, refund],
+    [{ handle: async () => "charged" }.handle, { handle: async () => "refunded" }.handle],
+    [{ handle: async () => "charged" }.handle.bind(null), { handle: async () => "refunded" }.handle.bind(null)],
     [async () => "charged", async () => "refunded"],
   ] as const) {
     const id = randomUUID();
@@ -87,27 +91,74 @@ test("a key answers no other function, named or not", async (t) => {
   }
 });
 
-test("a key answers no other object, but counters, clocks and clients may differ", async (t) => {
-  const id = randomUUID();
+test("a key answers no other object, but its resources may differ", async (t) => {
   const agent = newAgent(t);
-  let age = 0;
-  class Shop {
-    calls = 0;
-    client: AbortController | null = null;
-    opened = new Date(++age);
-    apiKey = randomUUID();
-    constructor(readonly customer: string) {}
-    charge = agent.idempotent(
-      async (_order: number) => {
-        this.client ??= new AbortController();
-        return `${this.customer}: receipt ${++this.calls}`;
-      },
-      { key: () => id },
+  for (const other of [{ customer: "bob" }, { _amount: 50 }, { rate: 0.5 }, { apiKey: "hunter2" }]) {
+    const id = randomUUID();
+    @data
+    class Shop {
+      client: AbortController | null = null;
+      customer = "ann";
+      _amount = 20;
+      rate = 0.25;
+      apiKey = "hunter1";
+      charge = agent.idempotent(
+        async (_order: number) => {
+          this.client ??= new AbortController();
+          return `refunded ${this._amount}`;
+        },
+        { key: () => id },
+      );
+    }
+    const ann = new Shop();
+    for (const shop of [ann, ann, new Shop()]) assert.equal(await shop.charge(7), "refunded 20");
+    const message = new RegExp(
+      `key "${id}" was used before with another value of this.${Object.keys(other)}\\. .*payload`,
     );
+    await assert.rejects(Object.assign(new Shop(), other as object).charge(7), { name: "RecordMismatch", message });
   }
-  const ann = new Shop("ann");
-  for (const shop of [ann, ann, new Shop("ann")]) assert.equal(await shop.charge(7), "ann: receipt 1");
-  await assert.rejects(new Shop("bob").charge(7), { name: "RecordMismatch", message: /another object/ });
+});
+
+test("a mismatch names the function and the field, but no value", async (t) => {
+  const handle = async (_event: { id: string; sentAt: string }) => "handled";
+  const receive = newAgent(t).idempotent(handle, { key: (event) => event.id });
+  await receive({ id: "evt_1", sentAt: "10:00" });
+  const { message } = await receive({ id: "evt_1", sentAt: "10:01" }).then(assert.fail, (error) => error);
+  assert.match(message, /function "handle" was not called.*"evt_1".*another value of sentAt\. .*\{ payload \}/);
+  assert.doesNotMatch(message, /10:0/);
+});
+
+test("a key answers no call that has captured other data", async (t) => {
+  const agent = newAgent(t);
+  const refund = (amount: number) => agent.idempotent(() => `refunded ${amount}`, { key: () => t.name })();
+  assert.deepEqual([await refund(20), await refund(20)], ["refunded 20", "refunded 20"]);
+  await assert.rejects(refund(50), { name: "RecordMismatch", message: /another value of amount\./ });
+});
+
+test("an unmarked object is rejected, unless payload leaves it out", async (t) => {
+  const [agent, crm] = [newAgent(t), new (class Crm {})()];
+  const sync = (_crm: object) => "synced";
+  await assert.rejects(agent.idempotent(sync, { key: () => t.name })(crm), /_crm \(Crm\).*data\(Crm\).*\{ payload \}/);
+  assert.equal(await agent.idempotent(sync, { key: () => t.name, payload: () => 7 })(crm), "synced");
+});
+
+test("another service gets no result, but a deploy and a shared library do", async (t) => {
+  const key = () => t.name;
+  const program = `
+    const { Agent } = require(${JSON.stringify(require.resolve("../src/index.js"))});
+    const agent = new Agent("billing", { address: "${sidecar.address}", timeout: "60s" });
+    agent.idempotent(function handle(id) { return "billed"; }, { key: () => "${key()}" })(7).then(() => agent.close());`;
+  assert.deepEqual(await once(spawn(process.execPath, ["-e", program]), "exit"), [0, null]);
+  const handle = (_id: number) => "synced";
+  const crm = newAgent(t, "crm");
+  await assert.rejects(
+    crm.idempotent(handle, { key })(7),
+    /other code of the agent "billing", and this is the agent "crm"/,
+  );
+  assert.equal(await crm.idempotent(handle, { key, payload: (id) => [id] })(7), "billed");
+  assert.equal(await newAgent(t, "billing").idempotent(handle, { key })(7), "billed");
+  const library = new Function('return function handle(id) { return "billed"; }')();
+  assert.equal(await crm.idempotent<[number], string>(library, { key })(7), "billed");
 });
 
 test("a record of release 0.9.0, or of an edited function, still answers", async (t) => {
@@ -245,7 +296,10 @@ for (const [options, expected, received] of [
       const send = () => fetch("${url}", { method: "POST", body: "a" }).then(() => process.kill(process.pid, "SIGKILL"));
       agent.idempotent(send, { key: () => "${key}", ...${JSON.stringify(options)} })();`;
     assert.deepEqual(await once(spawn(process.execPath, ["-e", program]), "exit"), [null, "SIGKILL"]);
-    const again = newAgent(t).idempotent(() => send("a"), { ...options, key: () => key, wait: "60s" });
+    const again = newAgent(t).idempotent(
+      resource(() => send("a")),
+      { ...options, key: () => key, wait: "60s" },
+    );
     assert.deepEqual([await again().catch((error) => error.name), accepted], [expected, received]);
   });
 }
@@ -259,7 +313,7 @@ describe("a key of a run", { concurrency: 4 }, () => {
     const { accepted, send } = await startMailServer(t, plan);
     const job = serveJob(t, sidecar, randomUUID(), async (run) => {
       Object.assign(currentRun.getStore()?.context.connection ?? assert.fail(), { quietMs: 100 });
-      const mail = job.agent.idempotent(send, { ...options, key: (to) => run.key(to) });
+      const mail = job.agent.idempotent(resource(send), { ...options, key: (to) => run.key(to) });
       await body(run, mail, effect("email", send));
       if (run.attempt === 1) throw new Retry();
     });

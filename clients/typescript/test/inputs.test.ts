@@ -8,7 +8,7 @@ import { join } from "node:path";
 import { after, before, test } from "node:test";
 import { pathToFileURL } from "node:url";
 import { silent } from "../src/base/log.js";
-import { effect, type Handler, NotDone, Permanent, type Run, step } from "../src/index.js";
+import { data, effect, type Handler, NotDone, Permanent, type Run, resource, step } from "../src/index.js";
 import { runHandler } from "../src/integrations/testing/index.js";
 import { currentRun } from "../src/jobs/current.js";
 import { settle, start } from "./support/occurrences.js";
@@ -31,10 +31,26 @@ class Person {
 
 class Company extends Person {}
 
-class ShopClient {
-  requests = Math.random();
-  constructor(readonly shop: string) {}
+data(Person);
+
+@data
+class Closed {
+  readonly #name: string;
+  constructor(name: string) {
+    this.#name = name;
+  }
+  toJSON(): object {
+    return { name: this.#name };
+  }
 }
+
+class Tags extends Set {
+  constructor(readonly owner: string) {
+    super();
+  }
+}
+
+const withPrivate = (fields: object) => Object.assign(new Person("eve"), fields);
 
 const HOLDERS: Record<string, (name: string) => unknown> = {
   text: (name) => name,
@@ -48,9 +64,24 @@ const HOLDERS: Record<string, (name: string) => unknown> = {
   "large list": (name) => [name, ...Array(10_000).keys()],
   bytes: (name) => Buffer.from(name),
   url: (name) => new URL(`https://shop.example/${name}`),
-  client: (name) => new ShopClient(name),
+  "end of a large list": (name) => withPrivate({ rows: [...Array(10_000).keys(), name] }),
+  "private field": (name) => withPrivate({ _customer: name }),
+  "#private field": (name) => new Closed(name),
+  credential: (name) => withPrivate({ accessToken: name }),
+  float: (name) => withPrivate({ amount: name === "ann" ? 20.5 : 50.5 }),
+  "symbol's field": (name) => ({ [Symbol.for("gt")]: name }),
+  "field of a collection": (name) => new Tags(name),
+  closure: (name) => ({ read: () => name }),
+  error: (name) => new Error(name),
+  "kind of collection": (name) => (name === "ann" ? new Set([1]) : [1]),
+  "kind of time": (name) => (name === "ann" ? new Date(0) : new Date(0).toJSON()),
+  cycle(name) {
+    const order = { name, lines: [] as object[] };
+    order.lines.push({ order });
+    return order;
+  },
   query: (name) => new URLSearchParams({ name }),
-  headers: (name) => new Headers({ name, authorization: randomUUID() }),
+  headers: (name) => new Headers({ name }),
   request: (name) => new Request(`https://shop.example/${name}`),
   pattern: (name) => new RegExp(name),
   buffer: (name) => new TextEncoder().encode(name).buffer,
@@ -118,12 +149,39 @@ for (const [how, carry] of Object.entries(WAYS)) {
     });
   }
 
-  test(`the clocks may differ in its ${how}`, async () => {
+  test(`a clock in its ${how} counts`, async () => {
+    const charge = carry(effect as Wrap, () => {});
+    await runAgain(async (run) => charge(new Date(Date.now() + run.attempt)), "held");
+  });
+
+  test(`resources and the order of keys do not count in its ${how}`, async () => {
+    @resource
+    class Cache {
+      hits = Math.random();
+    }
     const charge = carry(effect as Wrap, () => {});
     await runAgain(async (run) => {
-      const at = new Date(Date.now() - run.attempt);
-      return charge([at, at.toISOString(), at.getTime(), performance.now() - Math.PI / 1_000]);
+      const names = run.attempt === 1 ? ["a", "b"] : ["b", "a"];
+      const pairs = names.map((each): [string, string] => [each, each]);
+      const lazy = withPrivate({ cache: run.attempt === 1 ? new Cache() : null });
+      return charge([new Set(names), new Map(pairs), Object.fromEntries(pairs), lazy, new Cache(), run, run.signal]);
     });
+  });
+
+  test(`an unmarked object in its ${how} is rejected, and starts no fallback`, async () => {
+    class Crm {
+      customer = "hunter2";
+    }
+    const acted: string[] = [];
+    const charge = carry(effect as Wrap, () => acted.push("charge"));
+    const bill = effect("bill", () => acted.push("bill"));
+    const { state, error } = await play(async () => Promise.resolve(charge(new Crm())).catch(bill).catch(String));
+    assert.deepEqual([state, acted], ["failed", []]);
+    assert.match(
+      error,
+      /effect "act" was not called.* \S*(name|customer) \(Crm\).*data\(Crm\).*resource\(Crm\).*varies/,
+    );
+    assert.doesNotMatch(error, /hunter2/);
   });
 }
 
@@ -144,11 +202,60 @@ test("a renamed parameter neither holds nor hides an amount", async () => {
   await runAgain((run) => (run.attempt === 1 ? first(7, 20, 1) : minified(7, 1, 20)), "held");
 });
 
-test("a class may be minified, or replayed as plain data", async () => {
+test("another class is another input, but a bundler's underscore is not", async () => {
   const greet = effect("greet", (_: { id: number; to: object }) => {}, { key: "id" });
-  for (const later of [new (class Pe extends Person {})(7), new (class _Person extends Person {})(7), { name: 7 }]) {
-    await runAgain((run) => greet({ id: 7, to: run.attempt === 1 ? new Person(7) : later }));
-  }
+  const greetAs = (later: object) => (run: Run) => greet({ id: 7, to: run.attempt === 1 ? new Person(7) : later });
+  await runAgain(greetAs(new (class _Person extends Person {})(7)));
+  await runAgain(greetAs({ name: 7 }), "held");
+});
+
+test("varies cures a hold, and the advice has the complete option", async () => {
+  const send = (varies: string[]) => effect("send", (_: { id: number }) => {}, { key: "id", varies });
+  const [first, cured] = [send(["text"]), send(["text", "meta.trace"])];
+  const mail = (run: Run) => ({ id: 7, text: randomUUID(), meta: { trace: run.attempt, to: "ann" } });
+  assert.match((await runAgain((run) => first(mail(run)), "held")).error, /\{ varies: \["text","meta.trace"\] \}/);
+  await runAgain((run) => (run.attempt === 1 ? first : cured)(mail(run)));
+});
+
+test("a field that now holds a resource is not compared", async () => {
+  const send = effect("send", (_: { id: number; via: object }) => {}, { key: "id" });
+  await runAgain((run) => send({ id: 7, via: run.attempt === 1 ? { host: "a" } : resource({ host: "b" }) }));
+});
+
+test("marked objects identify a call without a key", async () => {
+  const sent: unknown[] = [];
+  const greet = effect("greet", (to: Person, _via: object) => sent.push(to.name));
+  const mailer = () => resource({ id: randomUUID() });
+  await runAgain(async () => [await greet(new Person("ann"), mailer()), await greet(new Person("bob"), mailer())]);
+  assert.deepEqual(sent, ["ann", "bob"]);
+});
+
+test("a function counts by what it had captured when it was wrapped", async () => {
+  const log: string[] = [];
+  const chargeFor = (customer: string, varies: string[] = []) => effect("charge", () => log.push(customer), { varies });
+  const [ann, annAgain, bob, anyone] = [
+    chargeFor("ann"),
+    chargeFor("ann"),
+    chargeFor("bob"),
+    chargeFor("bob", ["customer"]),
+  ];
+  await runAgain((run) => (run.attempt === 1 ? ann : annAgain)());
+  await runAgain((run) => (run.attempt === 1 ? ann : anyone)());
+  assert.match((await runAgain((run) => (run.attempt === 1 ? ann : bob)(), "held")).error, /value of customer,/);
+});
+
+test("an unmarked captured object rejects the first call", async () => {
+  const crm = new (class Crm {})();
+  const read = step("read", () => String(crm));
+  assert.match((await play(() => read())).error, /compare crm \(Crm\).*\{ varies: "crm" \}/);
+});
+
+test("a bound function counts by its object's present data", async () => {
+  function greet(this: Person): void {}
+  const person = new Person("");
+  const bound = effect("greet", greet.bind(person));
+  const handler = (run: Run) => Object.assign(person, { name: customerOf(run) }) && bound();
+  assert.match((await runAgain(handler, "held")).error, /value of this.name,/);
 });
 
 test("varies takes a position or a path, and may name an optional field", async () => {
@@ -208,12 +315,13 @@ test("a module that the handler imports may define a step", async (t) => {
 
 // ---- long-lived objects
 
-test("a service counts only by the fields that its function reads", async () => {
+test("a service counts whole, apart from what varies", async () => {
+  @data
   class Service {
     worker = "";
     customer = "";
     sent = 0;
-    charge = effect("service", () => `${this.describe()} ${this.sent++}`);
+    charge = effect("service", () => `${this.describe()} ${this.sent++}`, { varies: ["this.worker", "this.sent"] });
     describe(): string {
       return this.customer;
     }
@@ -226,6 +334,7 @@ test("a service counts only by the fields that its function reads", async () => 
 });
 
 test("a service's total counts if the handler resets it", async () => {
+  @data
   class Books {
     total = 0;
     add = effect("books", () => {
@@ -241,7 +350,8 @@ test("a service's total counts if the handler resets it", async () => {
   assert.equal((await play(handler)).state, "held");
 });
 
-test("one long-lived object for each customer is no service", async () => {
+test("one long-lived object for each customer counts", async () => {
+  @data
   class Account {
     readonly charge: () => Promise<string>;
     constructor(
@@ -317,7 +427,7 @@ const TOOLS: Record<string, (read: (customer: unknown) => void, customer: string
 for (const [how, build] of Object.entries(TOOLS)) {
   test(`a tool that captures the customer's ${how} works, and gives nobody else its result`, async (t) => {
     const served: unknown[] = [];
-    const read = (customer: unknown) => void served.push(customer);
+    const read = resource((customer: unknown) => void served.push(customer));
     const serve = (customer: string) => runScript(undefined, [build(read, customer)]);
     await runAgain(async () => [await serve("ann"), await serve("bob")]);
     assert.deepEqual(served.splice(0), ["ann", "bob"]);
@@ -331,6 +441,51 @@ for (const [how, build] of Object.entries(TOOLS)) {
     assert.deepEqual([held, served], [true, ["ann"]]);
   });
 }
+
+class Crm {
+  constructor(readonly customer: string) {}
+  read(): string {
+    return this.customer;
+  }
+  readLater(): () => string {
+    return () => this.customer;
+  }
+}
+
+test("a tool that captures an unmarked object needs a context", async () => {
+  const serve = (context: unknown) => () => {
+    const crm = new Crm("ann");
+    return runScript(context, [() => crm.read()]);
+  };
+  const { state, error } = await play(serve(undefined));
+  assert.equal(state, "failed");
+  assert.match(error, /agent "agent" has not started.* crm \(Crm\).*data\(Crm\).*\{ varies: "crm" \}.*\{ key \}/);
+  await runAgain(serve({ customer: "ann" }));
+});
+
+test("a tool whose captures cannot be read needs a context", async () => {
+  const serve = (context: unknown) => () => runScript(context, [new Crm("ann").readLater()]);
+  assert.match((await play(serve(undefined))).error, /nothing can read what the function tools.tool00 has captured/);
+  await runAgain(serve({ customer: "ann" }));
+});
+
+test("a tool's helper object does not hide the customer", async () => {
+  const crmFor = (customer: string) => ({ read: () => customer });
+  const { error } = await runAgain((run) => {
+    const crm = crmFor(customerOf(run));
+    return runScript(undefined, [() => crm.read()]);
+  }, "held");
+  assert.match(error, /agent \(loop\) has a stored outcome for another value of crm.read.customer,.*its adapter/);
+});
+
+test("a tool that is older than the run counts by its first copy", async () => {
+  const buildTool =
+    (calls: number[] = []) =>
+    () =>
+      calls.push(1);
+  const tools = [buildTool()];
+  await runAgain(() => runScript(undefined, tools));
+});
 
 // ---- a real cluster
 
@@ -392,4 +547,25 @@ test("a changed inner object needs another approval", async () => {
     [20, 9_000].map((name) => ({ this: { name: { name } }, arguments: [] })),
   );
   assert.deepEqual(refunded, [9_000]);
+});
+
+test("an approval of a private amount covers no other", async () => {
+  const paid: unknown[] = [];
+  function pay(this: { _amount: number; password: string }): void {
+    paid.push(this._amount);
+  }
+  const refund = effect("refund", pay, { approval: true });
+  const amounts = [20];
+  const { approvalRequests } = await play(() => refund.call({ _amount: amounts.shift() ?? 50, password: "hunter2" }));
+  assert.deepEqual(
+    approvalRequests.map(([, shown]) => shown),
+    [20, 50].map((_amount) => ({ this: { _amount, password: "***" }, arguments: [] })),
+  );
+  assert.deepEqual(paid, [50]);
+});
+
+test("an approver sees the fields of a marked argument", async () => {
+  const greet = effect("greet", (_to: Person) => {}, { approval: true });
+  const { state, approvalRequests } = await play(() => greet(new Closed("ann") as never));
+  assert.deepEqual([state, approvalRequests[0]?.[1]], ["succeeded", { name: "ann" }]);
 });

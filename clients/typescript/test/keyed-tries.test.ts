@@ -3,7 +3,7 @@
 import assert from "node:assert/strict";
 import { createHash } from "node:crypto";
 import { after, before, type TestContext, test } from "node:test";
-import { effect, type Handler, step } from "../src/index.js";
+import { effect, type Handler, resource, step } from "../src/index.js";
 import { JOB, serveJob } from "./support/occurrences.js";
 import { type Sidecar, startSidecar } from "./support/sidecar.js";
 
@@ -15,6 +15,8 @@ before(async () => {
 });
 after(() => sidecar.stop());
 
+/** No replay compares a resource, so only the order of the calls tells the customers apart. */
+@resource
 class Api {
   readonly #customer: string;
   readonly name: string;

@@ -6,12 +6,13 @@ import { setFlagsFromString } from "node:v8";
 import { runInNewContext } from "node:vm";
 import { attachChanges, readChanges, readResult, storeResult } from "../src/base/codec/results.js";
 import { currentDurableRun } from "../src/durable/attachment.js";
-import { Agent, NotDone, NotNow, type Run } from "../src/index.js";
+import { Agent, data, NotDone, NotNow, type Run } from "../src/index.js";
 import { fakeJobs, runHandler } from "../src/integrations/testing/index.js";
 import { currentRun } from "../src/jobs/current.js";
 import { effect, step } from "./support/definitions.js";
-import { type Execute, runAgain, runScript, using } from "./support/scripts.js";
+import { type Execute, runAgain, runScript, runVarying, using } from "./support/scripts.js";
 
+@data
 class Cart {
   items: unknown[] = [];
   count = 0;
@@ -81,7 +82,9 @@ describe("a replay restores", () => {
       Object.assign(data.more, { started: 0.5, nextPageToken: "p2", parsed: JSON.parse('{"__proto__":{"a":1}}') });
     });
     const second = using((data: Data) => data.rows.map((each) => each.id++));
-    const { results, warnings } = await runAgain(() => runScript(create(), [first], [second]));
+    const { results, warnings } = await runAgain(() =>
+      runVarying(["context.more.started"], create(), [first], [second]),
+    );
     assert.deepEqual([results[1], warnings], [results[0], ""]);
     assert.equal(results[1]?.prices.get(2), results[1]?.rows[3]);
   });
@@ -169,7 +172,9 @@ describe("what is not restored", () => {
   test("a shared object is left alone", async () => {
     const log: number[] = [];
     const write = using((cart: Cart) => cart.add(log.push(0.5)));
-    const { results, warnings } = await runAgain(() => runScript(Object.assign(new Cart(), { log }), [write]));
+    const { results, warnings } = await runAgain(() =>
+      runVarying(["context.log"], Object.assign(new Cart(), { log }), [write]),
+    );
     assert.deepEqual([results[1]?.items, log], [[1], [0.5]]);
     assert.equal(warnings, "", "the object still has the change");
   });
@@ -213,6 +218,7 @@ describe("what is not restored", () => {
 });
 
 describe("private and secret changes", () => {
+  @data
   class Basket {
     _items: unknown[] = [];
     _index: Record<string, unknown> | undefined;
@@ -264,8 +270,12 @@ describe("private and secret changes", () => {
   }
 
   test("a class that writes its #private fields is named", async () => {
+    @data
     class Closed {
       readonly #items: string[] = [];
+      toJSON(): string[] {
+        return this.#items;
+      }
       add(item: string): number {
         return this.#items.push(item);
       }

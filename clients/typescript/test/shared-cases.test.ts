@@ -5,7 +5,7 @@ import { readFileSync } from "node:fs";
 import { resolve } from "node:path";
 import { test } from "node:test";
 import { silent } from "../src/base/log.js";
-import { effect, LimitReached, NotDone, OverBudget, type Run, step } from "../src/index.js";
+import { data, effect, LimitReached, NotDone, OverBudget, type Run, step } from "../src/index.js";
 import { runHandler } from "../src/integrations/testing/index.js";
 
 function read<Case>(name: string): [title: string, row: Case][] {
@@ -22,6 +22,8 @@ type Given = Record<string, unknown>;
 class Application {
   describe(): void {}
 }
+
+data(Application);
 
 function build(value: unknown): unknown {
   if (typeof value !== "object" || value === null) return value;

@@ -10,14 +10,15 @@ import { currentDurableRun } from "../src/durable/attachment.js";
 import { Recording } from "../src/durable/call-changes.js";
 import { share } from "../src/durable/changes/sharing.js";
 import { OmittedChanges } from "../src/durable/omitted-changes.js";
-import { Agent, type Handler, NotDone, type Run } from "../src/index.js";
+import { Agent, data, type Handler, NotDone, type Run } from "../src/index.js";
 import { runHandler } from "../src/integrations/testing/index.js";
 import { Loop } from "../src/models/loops/loop.js";
 import { effect, step } from "./support/definitions.js";
 import { JOB, serveJob, settle } from "./support/occurrences.js";
-import { type Execute, runScript, using } from "./support/scripts.js";
+import { type Execute, runScript, runVarying, using } from "./support/scripts.js";
 import { eventually, type Sidecar, startSidecar } from "./support/sidecar.js";
 
+@data
 class Cart {
   items: unknown[] = [];
   _cache = new Map<number, number>();
@@ -120,9 +121,14 @@ test("an effect that fills a field of its this is held", async () => {
     Object.assign(this, fields);
   });
   assert.match(await play(twice(() => pay.call(new Cart(), { receipt: 5 }))), /Cart.receipt/);
-  assert.equal(await play(twice(() => pay.call(new Cart(), { accessToken: "a", _seen: 1 }))), "");
+  assert.match(
+    await play(twice(() => pay.call(new Cart(), { accessToken: "a", _seen: 1 }))),
+    /Cart._seen, Cart.accessToken|Cart.accessToken, Cart._seen/,
+  );
   const cart = new Cart();
-  assert.equal(await play(twice(() => pay.call(cart, { receipt: 5 }).then(() => pay.call(cart, { receipt: 6 })))), "");
+  assert.equal(await play(twice(() => pay.call(cart, { receipt: 5 }))), "");
+  const payTwice = () => pay.call(cart, { receipt: 6 }).then(() => pay.call(cart, { receipt: 7 }));
+  assert.match(await play(twice(payTwice)), /another value of this.receipt/);
 });
 
 test("a step and an effect are held for other changes to their this", async () => {
@@ -146,7 +152,7 @@ test("a shared object holds only if it lacks the change", async () => {
       const add = using(() => items.push(0.5));
       const work = () => {
         if (isReset) items.length = 0;
-        return runScript({ items }, [add], [add]);
+        return runVarying(["context.items"], { items }, [add], [add]);
       };
       assert.match(await play(twice(work)), isReset ? /context.items, which.*inside the handler/ : /^$/);
     }
@@ -155,8 +161,10 @@ test("a shared object holds only if it lacks the change", async () => {
 
 test("a context that is gone or does not fit holds", async () => {
   for (const later of [undefined, {}]) {
-    const work = (run: Run) => runScript(run.attempt === 1 ? { items: [] } : later, [using(push)]);
-    assert.match(await play(twice(work)), /context.items, which/);
+    const work = (varies: string[]) => (run: Run) =>
+      runVarying(varies, run.attempt === 1 ? { items: [] } : later, [using(push)]);
+    assert.match(await play(twice(work([]))), /another value of context/);
+    assert.match(await play(twice(work(["context"]))), /context.items, which/);
   }
 });
 

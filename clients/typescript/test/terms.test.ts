@@ -1,6 +1,7 @@
 /** The ends of a term's wait for open keys, and unusual answers of the cluster. Session and timers are in memory. */
 
 import assert from "node:assert/strict";
+import { resource } from "../src/base/inputs/marks.js";
 import { type TestContext, test } from "node:test";
 import { setImmediate as nextTurn } from "node:timers/promises";
 import { idempotent } from "../src/api/idempotent.js";
@@ -50,7 +51,14 @@ async function lead(t: TestContext, { finishMs = 20_000, answers = {} as Answers
   for (const name of ["busy", "idle"] as const) {
     const work = (lease: Lease) => {
       leases[name] = lease;
-      if (name === "busy") void idempotent(connection, silent, () => key.opened, { key: () => "k" })();
+      if (name === "busy")
+        void idempotent(
+          connection,
+          silent,
+          resource(() => key.opened),
+          { key: () => "k" },
+          "tests",
+        )();
       return end.opened;
     };
     replica.addLeader(new Leader(connection, name, work, toLeaderSettings({}), silent));

@@ -328,7 +328,7 @@ export class Agent implements AsyncDisposable {
     fn: (...args: A) => T | Promise<T>,
     options: IdempotentOptions<A>,
   ): (...args: A) => Promise<T> {
-    return idempotent(this.#connection, this.#log, fn, options);
+    return idempotent(this.#connection, this.#log, fn, options, this.#connection.settings.info.agent);
   }
 
   /** Creates or replaces a job, and returns its revision. */

@@ -3,14 +3,16 @@
 import { checkChoice, checkOptions, invalid } from "../base/arguments.js";
 import { checkFunction } from "../base/checks.js";
 import { isPlainObject } from "../base/codec/json.js";
-import { identify } from "../base/codec/keys.js";
 import { quoted } from "../base/descriptions.js";
 import { type Duration, toMs } from "../base/durations.js";
-import { AgentClosed, LimitReached, NotFound, RecordMismatch, SessionLost } from "../base/errors.js";
+import { AgentClosed, InvalidArgument, LimitReached, NotFound, RecordMismatch, SessionLost } from "../base/errors.js";
 import { BeginOutcome, OwnerLossPolicy } from "../base/generated/tenure/v1/dedup_pb.js";
+import type { Callee, Fingerprint } from "../base/inputs/fingerprints.js";
+import { resource } from "../base/inputs/marks.js";
 import type { Logger } from "../base/log.js";
 import { withOwnModules } from "../base/own-modules.js";
 import type { Place } from "../durable/forms/run-keys.js";
+import type { RunContext } from "../jobs/context.js";
 import type { Connection, Session } from "../session/connection/types.js";
 import type { ErrorOutcome } from "../session/records/error-outcomes.js";
 import { ANSWER_MS, Attempt, type Policy, replay } from "../session/records/records.js";
@@ -26,15 +28,17 @@ const WAIT_MIN_MS = 10;
 const running = new WeakMap<Connection, Set<Promise<unknown>>>();
 const closing = new WeakSet<Connection>();
 /** Only a program with an idempotent function loads this. */
-const callees = (): typeof import("../base/codec/callees.js") =>
-  withOwnModules(() => require("../base/codec/callees.js"));
+const fingerprints = (): typeof import("../base/inputs/fingerprints.js") =>
+  withOwnModules(() => require("../base/inputs/fingerprints.js"));
+/** The sessions whose cluster takes no long fingerprint. */
+const takesOnlyParts = new WeakSet<Session>();
 
 export interface IdempotentOptions<A extends unknown[] = never> {
   /** Returns the idempotency key of a call. A later attempt must reach a key from `run.key` before any new effect. */
   key: (...args: A) => string;
   /**
-   * Returns the data that must be equal in all calls with one key. By default, these are the arguments, the function's
-   * name, and the texts and integers among the public fields of `this`.
+   * Returns the data that must be equal in all calls with one key. By default, the function and all its inputs must
+   * be: the arguments, `this`, and the variables that it had captured when it was wrapped.
    */
   payload?: (...args: A) => unknown;
   /** How long to keep the result, at most 90 days. Defaults to 30 days. */
@@ -56,16 +60,12 @@ export interface IdempotentOptions<A extends unknown[] = never> {
   isFinal?: (error: unknown) => boolean;
 }
 
-interface Identity {
-  readonly key: string;
-  readonly fingerprint: Uint8Array;
-}
-
 export function idempotent<A extends unknown[], T>(
   connection: Connection,
   log: Logger,
   fn: (...args: A) => T | PromiseLike<T>,
   options: IdempotentOptions<A>,
+  agent: string,
 ): (...args: A) => Promise<T> {
   checkFunction(fn, USAGE);
   checkOptions(options ?? {}, "idempotent", {
@@ -84,33 +84,36 @@ export function idempotent<A extends unknown[], T>(
   const waitMs = toMs(options.wait ?? 0, "wait");
   const retentionMs = options.retention === undefined ? undefined : BigInt(toMs(options.retention, "retention"));
   const ownerLoss = policy.repeat ? OwnerLossPolicy.RETRY : OwnerLossPolicy.UNKNOWN;
-  const callee = new (callees().Callee)(fn);
+  const { Callee, PARTS_BYTES } = fingerprints();
+  const callee = new Callee(fn, agent, options.payload !== undefined);
 
-  return async function (this: unknown, ...args: A): Promise<T> {
+  return resource(async function (this: unknown, ...args: A): Promise<T> {
     const key = options.key(...args);
     if (typeof key !== "string" || /\p{Surrogate}/u.test(key)) throw invalid("key", "key must return valid text");
     const payload = options.payload ? options.payload(...args) : defaultPayload(args);
-    const payloadHash = identify(payload, "pass { payload } to select the arguments to compare");
-    const fingerprint = options.payload ? payloadHash : callee.fingerprint(payloadHash, this);
+    const read = () => callee.read(payload, this, args);
+    const caller = currentContext();
+    const inputs = caller ? readInRun(caller, read) : read();
+    const fingerprint = callee.fingerprint(payload, this, inputs.hasBlobs ? await inputs.withBlobs() : inputs);
     const invoke = () => fn.apply(this, args);
     const work = () => currentContext()?.seenStops.call(invoke) ?? invoke();
     const call = (whyStopped?: () => unknown): Promise<T> => {
-      const begin = (place?: Place) => callOnce({ key, fingerprint }, work, whyStopped, place);
+      const begin = (place?: Place) => callOnce(key, fingerprint, work, whyStopped, place);
       const run = jobs.loaded?.findRunOfKey(connection, key);
       return run ? durable().followPath(run, key, fn.name || "idempotent", begin) : begin();
     };
     return currentTerm()?.keys.during(call) ?? call();
-  };
+  });
 
   async function callOnce(
-    identity: Identity,
+    key: string,
+    own: Fingerprint,
     work: () => T | PromiseLike<T>,
     whyStopped?: () => unknown,
     place?: Place,
   ): Promise<T> {
-    const { key } = identity;
-    let { fingerprint } = identity;
     const session = await connection.session();
+    let fingerprint: Uint8Array = takesOnlyParts.has(session) ? own.bytes.subarray(0, PARTS_BYTES) : own.bytes;
     // A full store's rejection keeps the caller's run from succeeding, until the call is made again.
     const run = currentContext();
     const rejection = `idempotent ${key}`;
@@ -122,7 +125,16 @@ export function idempotent<A extends unknown[], T>(
       const timeoutMs = wait ? wait + ANSWER_MS : undefined;
       const begun = await session.call("beginRecord", request, { timeoutMs, startsWork: true }).catch(async (error) => {
         if (run && error instanceof LimitReached) durable().attach(run).reject(rejection, error);
-        const stored = error instanceof RecordMismatch ? await findMatching(session, identity) : undefined;
+        if (
+          error instanceof InvalidArgument &&
+          error.facts.field === "fingerprint" &&
+          fingerprint.length > PARTS_BYTES
+        ) {
+          takesOnlyParts.add(session);
+          fingerprint = fingerprint.subarray(0, PARTS_BYTES);
+          return;
+        }
+        const stored = error instanceof RecordMismatch ? await findMatching(session, key, callee, own) : undefined;
         if (!stored || Buffer.from(stored).equals(fingerprint)) throw error;
         fingerprint = stored;
       });
@@ -151,21 +163,29 @@ export function idempotent<A extends unknown[], T>(
   }
 }
 
+/** Reads the inputs. Only an unsupported one loads the durable part, which keeps the run from starting a fallback. */
+function readInRun<T>(run: RunContext, read: () => T): T {
+  try {
+    return read();
+  } catch {
+    return durable().attach(run).readInputs(read);
+  }
+}
+
 /**
- * Returns the record's fingerprint if it stands for the same call, or undefined if it has another payload.
- * The cluster compares all bytes, although some parts may be missing. Throws `RecordMismatch` for another caller.
+ * Returns the record's fingerprint if it stands for the same work, and otherwise throws `RecordMismatch`.
+ * The cluster compares all bytes, although some parts may differ.
  */
-async function findMatching(session: Session, { key, fingerprint }: Identity): Promise<Uint8Array | undefined> {
+async function findMatching(session: Session, key: string, callee: Callee, own: Fingerprint) {
   const found = await session.call("getRecord", { key }).catch((error: unknown) => {
     if (!(error instanceof NotFound)) throw error;
   });
   const stored = found?.record?.fingerprint;
-  const difference = stored ? callees().findDifference(stored, fingerprint) : "payload";
-  if (difference === "payload") return undefined;
+  const difference = stored ? callee.findDifference(Buffer.from(stored), own) : "for other work";
   if (!difference) return stored;
   const message =
-    `the key ${quoted(key)} was used before, with the same arguments but by another ${difference}. Give each piece ` +
-    "of work its own key. If it is the same work, pass { payload } a function that returns the arguments";
+    `${callee.label} was not called, because the key ${quoted(key)} was used before ${difference}. Give each piece of ` +
+    "work its own key. If it is the same work, pass { payload } a function that returns only the data that must be equal";
   throw new RecordMismatch(message, { reason: "RECORD_MISMATCH", facts: { key } });
 }
 

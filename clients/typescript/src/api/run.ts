@@ -4,6 +4,7 @@ import type { Cost } from "../base/amounts.js";
 import { runKey } from "../base/codec/keys.js";
 import { decodeValue, encodeValue, VALUE_BYTES_MAX } from "../base/codec/values.js";
 import { InvalidArgument, RunEnded, SessionLost } from "../base/errors.js";
+import { resource } from "../base/inputs/marks.js";
 import { STORE_ELSEWHERE } from "../base/remedies.js";
 import type { Reservation, ReserveOptions } from "../jobs/account.js";
 import type { Attempt } from "../jobs/attempt.js";
@@ -44,7 +45,7 @@ export class Run<Payload = unknown> {
   #checkpoint: Uint8Array;
 
   static {
-    Object.defineProperty(Run.prototype, IS_RUN, { value: true });
+    Object.defineProperty(resource(Run.prototype), IS_RUN, { value: true });
   }
 
   /** Only the agent creates runs. In tests, use `runHandler` of "tenure/testing". */

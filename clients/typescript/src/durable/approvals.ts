@@ -7,18 +7,21 @@
 
 import { isDate, isMap, isSet, isUint8Array } from "node:util/types";
 import { invalid, wrongValue } from "../base/arguments.js";
-import { publicData } from "../base/codec/instances.js";
 import { isPlainObject, readJson, writeJson } from "../base/codec/json.js";
-import { callId, digest, identify } from "../base/codec/keys.js";
+import { callId, digest, fingerprint } from "../base/codec/keys.js";
 import { listParameters, maskForApprover } from "../base/codec/secrets.js";
 import { quoted, shorten } from "../base/descriptions.js";
 import { ApprovalRejected, RunEnded } from "../base/errors.js";
 import type { ActionDecision } from "../base/generated/tenure/v1/job_pb.js";
+import { identifyData } from "../base/inputs/inputs.js";
+import { publicData } from "../base/inputs/older-digests.js";
+import { Part, Walk } from "../base/inputs/walk.js";
 import { WAITING } from "../base/suspensions.js";
 import type { RunContext } from "../jobs/context.js";
 import type { Action } from "../jobs/extensions.js";
 import { AWAITS_APPROVAL } from "../session/records/evidence.js";
 import type { RequestLog } from "../session/records/observed-requests.js";
+import type { CallInputs } from "./call-inputs.js";
 import { decideApproval, decideBesideRequests, needsApproval } from "./decisions.js";
 import type { Path } from "./path.js";
 
@@ -35,8 +38,7 @@ export interface Approval {
   shown: unknown;
   /** The object that the effect is called on. */
   self: unknown;
-  /** The fields of that object that have instances, which are no part of its plain data. */
-  describeInstances: () => Record<string, unknown> | undefined;
+  inputs: CallInputs;
   /** The source of the effect's function, which has the names of its parameters. */
   source: string;
 }
@@ -85,12 +87,12 @@ export class Approvals {
     if (verdict && action === "replay") throw rejection(site.name, verdict);
   }
 
-  #findVerdict({ action, argumentsKey, plainKey }: Described): ActionDecision | undefined {
+  #findVerdict({ action, argumentsKey, olderKeys }: Described): ActionDecision | undefined {
     // A decision without its effect is from release 0.4.0, which bound only the arguments.
     const isOlder = (each: ActionDecision) => !each.effect && each.key === argumentsKey;
     const { decisions } = this.context.message;
     const exact = decisions.find((each) => each.key === action.key || isOlder(each));
-    return exact ?? decisions.find((each) => each.key === plainKey);
+    return exact ?? olderKeys.flatMap((key) => decisions.filter((each) => each.key === key))[0];
   }
 
   /** Ends the attempt, once its other calls have finished or wait too. */
@@ -155,11 +157,11 @@ export class Approvals {
   }
 
   /** Throws if waiting for an approval would never end, or would repeat an action. */
-  #checkMayAsk({ name, inside }: Site, { fieldsKey }: Described): void {
-    const earlierVerdicts = this.context.message.decisions.filter((each) => each.key.startsWith(fieldsKey));
+  #checkMayAsk({ name, inside }: Site, { prefix }: Described): void {
+    const earlierVerdicts = this.context.message.decisions.filter((each) => each.key.startsWith(prefix));
     if (earlierVerdicts.length >= CHANGES_MAX) {
       const problem = `${quoted(name)} needs a new approval in every attempt, because the fields of its object change`;
-      throw invalid("approval", `${problem}. Compute them in a step, or make them private`);
+      throw invalid("approval", `${problem}. Compute them in a step, or name them in { varies }`);
     }
     const acted = inside.map((id) => this.#begun.get(id)).find((each) => each?.log.hasWritten);
     if (acted) {
@@ -187,33 +189,37 @@ export class Approvals {
 
 interface Described {
   action: Action;
-  /** Identifies the call without its object, and with only the names of that object's fields. */
+  /** Identifies the call by its arguments alone. */
   argumentsKey: string;
-  fieldsKey: string;
-  /** The key without the object's inner instances, under which release 0.9.0 has asked. */
-  plainKey: string;
+  /** Starts the keys of all the requests with these arguments. */
+  prefix: string;
+  /** The keys under which releases 0.10.0 and 0.9.0 have asked. */
+  olderKeys: string[];
 }
 
 /** Returns the request that an approver sees, and the keys by which verdicts are matched to it. */
 function describe({ name, key }: Site, approval: Approval): Described {
-  const { values, self } = approval;
-  const exact = identify(values, `remove what an approver of ${quoted(name)} cannot be shown`, "arguments");
-  const instances = approval.describeInstances() ?? {};
-  const plain = publicData(self);
-  const data = Object.keys(instances).length ? { ...plain, ...instances } : plain;
-  const argumentsKey = digest([key, exact]);
-  const fieldsKeyOf = (fields: typeof data) => digest([argumentsKey, Object.keys(fields ?? {}).sort()]);
-  const keyOf = (fields: typeof data) => (fields ? fieldsKeyOf(fields) + digest(fields) : argumentsKey);
+  const { values, self, inputs } = approval;
+  const further = inputs.readForApprover();
+  const argumentsKey = digest([key, fingerprint(identifyData(values, inputs.reading))]);
+  const prefix = digest([argumentsKey, "inputs"]);
+  const texts = Object.entries(further).map(([id, part]) => [id, part.text]);
   const shown = maskArguments(approval);
   // The object's data is shown as "this" beside the arguments, which must be named and not use that name.
   const named = isPlainObject(shown) && !("this" in shown) ? shown : { arguments: shown };
+  const all = further.this?.content.fields?.size ? { this: mask(further.this), ...named } : shown;
   const action = {
-    // A method's key starts with `fieldsKey`, so that `#checkMayAsk` finds the verdicts about other field values.
-    key: keyOf(data),
+    key: texts.length ? prefix + digest(texts) : argumentsKey,
     function: shorten(name, 128),
-    arguments: writeJson(data ? { this: mask(data), ...named } : shown, "arguments", {}),
+    arguments: writeJson(all, "arguments", {}),
   };
-  return { action, argumentsKey, fieldsKey: fieldsKeyOf(data), plainKey: keyOf(plain) };
+
+  const plain = publicData(self);
+  const instances = inputs.older.describeInstances();
+  const olderKeys = [Object.keys(instances).length ? { ...plain, ...instances } : plain, plain].map((fields) =>
+    fields ? digest([argumentsKey, Object.keys(fields).sort()]) + digest(fields) : argumentsKey,
+  );
+  return { action, argumentsKey, prefix, olderKeys };
 }
 
 /** Masks the credentials among the arguments, which may be known only by the names of their parameters. */
@@ -228,11 +234,16 @@ function mask(value: unknown, name?: string): unknown {
   return maskForApprover(readJson(writeJson(value, "arguments", { replace: asJson })), name);
 }
 
-/** Converts the plain data that JSON lacks, without shortening or masking any part of it. */
+/** Converts the data that JSON lacks, without shortening or masking any part of it. */
 function asJson(value: unknown): unknown {
+  if (value instanceof Part) {
+    const { fields, items } = value.content;
+    return fields ? Object.fromEntries(fields) : (items ?? asJson(value.value));
+  }
   if (isDate(value)) return value.toJSON();
   if (isUint8Array(value)) return { $base64: Buffer.from(value).toString("base64") };
   if (isSet(value) || isMap(value)) return [...value];
+  if (Object(value) === value && !Array.isArray(value) && !isPlainObject(value)) return asJson(new Walk().read(value));
   return typeof value === "number" && !Number.isFinite(value) ? String(value) : value;
 }
 

@@ -130,22 +130,21 @@ export class Recording implements ChangingCall {
     const named = this.omitted.collect(this.#omissions, { isLost: this.whyLost !== "" });
     if (this.#isBlind) this.omitted.showNotice();
     const isIncomplete = named.length > 0 || this.#isBlind || this.#snapshot?.isPartial === true;
-    const switched = this.omitted.collectSwitched();
     const isNeeded = this.#patches.length > 0 || this.whyLost !== "" || isIncomplete;
-    const { inputs } = this.omitted;
-    if (!isNeeded && !switched && !inputs) return "";
+    const { inputs, after } = this.omitted;
+    if (!isNeeded && !inputs && !after) return "";
 
     const origin = { occurrence: callId(context.message.idempotencyKey), token: restorer.token };
     const text = JSON.stringify({
       ...origin,
       patches: this.#patches,
       shared: isIncomplete,
-      switched,
       inputs,
+      after,
       omitted: named,
     } satisfies Changes);
     if (measure(text) > VALUE_BYTES_MAX) {
-      if (!isNeeded && !switched && this.omitted.mayDropInputs) return "";
+      if (!isNeeded && this.omitted.mayDropInputs) return "";
       this.whyLost ||= "they are too large";
     }
     if (!this.whyLost) return text;
@@ -157,7 +156,7 @@ export class Recording implements ChangingCall {
     this.#omit("unstored", this.#changedFields);
     if (!this.#omissions.some((each) => each.cause === "unstored")) this.#omit("unstored", [[0]]);
     const omitted = this.omitted.collect(this.#omissions, { isLost: true });
-    return JSON.stringify({ ...origin, lost: this.whyLost, omitted, switched, inputs } satisfies Changes);
+    return JSON.stringify({ ...origin, lost: this.whyLost, omitted, inputs, after } satisfies Changes);
   }
 
   /** Takes the changes of a replayed outcome. They are restored when the call returns. */

@@ -1,7 +1,7 @@
 /** The description of a call that the wrappers and the agent loops give to the engine. */
 
 import type { Shown } from "../jobs/reporting/call-log.js";
-import type { Inputs } from "./inputs/inputs.js";
+import type { CallInputs } from "./call-inputs.js";
 import type { Entry } from "./journal/entries.js";
 import type { TaskLocation } from "./journal/locations.js";
 
@@ -22,10 +22,8 @@ export interface Call<T> {
   readonly keepsError?: (error: unknown) => boolean;
   /** True for the step around a tool's own step or effect. It stores only the errors that the model is told. */
   readonly isWrapper?: boolean;
-  /** The arguments and `this` of a step, which it should not change. */
-  readonly given?: readonly unknown[];
-  /** Missing if its key already says all that it depends on. */
-  readonly inputs?: Inputs | undefined;
+  /** Missing for a call that an agent loop makes itself. */
+  readonly inputs?: CallInputs | undefined;
   readonly callee: Callee;
   readonly work: () => T | PromiseLike<T>;
   /** Throws if the call must not start after all. */

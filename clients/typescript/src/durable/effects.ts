@@ -103,7 +103,7 @@ class Effect<T> {
       keyDefinition: rules.keyDefinition,
       keyFor: rules.keyFor,
       digests: rules.digests ?? "",
-      inputs: call.inputs?.digests ?? "",
+      inputs: call.inputs?.placed ?? "",
       isRetry: journaled.location.isRetry,
       hasJobScope: rules.hasJobScope ?? false,
     };
@@ -221,7 +221,7 @@ class Effect<T> {
   /** Holds the occurrence if the record, or the `changes` beside its result, are those of a call with other inputs. */
   async #compareInputs(record: Record | undefined, changes = ""): Promise<void> {
     const other = this.journaled.omitted.listOtherInputs(changes, record?.placement);
-    if (other.length) await checkInputs(this.state, this.#effect, other);
+    if (other.length) await checkInputs(this.state, this.#effect, other, { varies: this.call.inputs?.varies });
   }
 
   /**

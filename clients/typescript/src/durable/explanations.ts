@@ -1,7 +1,7 @@
 /** The explanations that people read for the holds of decisions.ts. */
 
 import type { Record } from "../base/generated/tenure/v1/dedup_pb.js";
-import { type Facts, type Named, show } from "./facts.js";
+import { enclosingIds, type Facts, type Named, type NewLoop, show } from "./facts.js";
 import type { Stop } from "./journal/entries.js";
 
 const AFTER_LOSS = "a step has lost its result";
@@ -12,16 +12,24 @@ const KEEP_PATH =
 export const REPEATED_TOOL =
   "If a model may call this tool twice, pass the tool call's ID to an effect without a key, or leave the tool unwrapped and use the adapter's oneWrite: docs/guide/agent-loops.md#a-tool-that-is-called-twice";
 
-export function explainOtherInputs(facts: Facts, call: Named, names: string[]): string {
+export function explainOtherInputs(
+  facts: Facts,
+  call: Named,
+  names: string[],
+  varies?: readonly string[],
+  owner?: string,
+): string {
   const problem = `${show(call)} has a stored outcome for another value of ${names.join(", ")}`;
   const advice = facts.oversizedRepeat
     ? `Also, ${facts.oversizedRepeat}`
-    : `If that may differ, ${adviseVaries(names)}`;
+    : `If that may differ, ${adviseVaries(names, varies, owner)}`;
   return `${problem}, so that outcome may belong to other work. ${advice}`;
 }
 
-export function adviseVaries(names: string[]): string {
-  return `pass { varies: ${JSON.stringify(names.length > 1 ? names : names[0])} } to its step or effect`;
+/** Returns the complete option, with the names that it already has. */
+export function adviseVaries(names: string[], varies: readonly string[] = [], owner = "step or effect"): string {
+  const all = [...new Set([...varies, ...names])];
+  return `pass { varies: ${JSON.stringify(all.length > 1 ? all : all[0])} } to its ${owner}`;
 }
 
 export function explainUnknownChanges(name: string): string {
@@ -55,7 +63,7 @@ export function explainNewEffect(facts: Facts, call: Named, closest: Record, unr
   const problem = `this attempt has not reached ${missing} ${show(closest)}, so ${show(call)} did not start`;
   let advice = explainReplacedLoop(facts, closest);
   if (facts.oversizedRepeat && closest.placement?.afterLoss) advice ||= `: ${facts.oversizedRepeat}`;
-  advice ||= `, or the handler has taken another path. ${advise(closest)}`;
+  advice ||= `, or the handler has taken another path. ${advise(facts, closest)}`;
   return `${problem}. It may be the same work in another form${advice}`;
 }
 
@@ -70,14 +78,14 @@ export function explainMissing(record: Record, cause: string): string {
   return `${cause}, and the handler has returned without reaching the earlier effect ${show(record)}`;
 }
 
-export function explainOtherPath(record: Record): string {
+export function explainOtherPath(facts: Facts, record: Record): string {
   const problem = `the handler has returned without reaching the earlier effect ${show(record)}`;
-  return `${problem}, so that work may be half done, or done in two ways. ${KEEP_PATH}`;
+  return `${problem}, so that work may be half done, or done in two ways. ${adviseNewLoop(facts, record) || KEEP_PATH}`;
 }
 
-export function explainDropped(record: Record): string {
+export function explainDropped(facts: Facts, record: Record): string {
   const history = record.attempt ? "an earlier attempt has left undone" : "a person has approved";
-  return `the handler has returned without calling the effect ${show(record)}, which ${history}. ${advise(record)}`;
+  return `the handler has returned without calling the effect ${show(record)}, which ${history}. ${advise(facts, record)}`;
 }
 
 export function explainHalfDone(record: Record, handOver: Stop): string {
@@ -94,9 +102,26 @@ export function explainUnreachable(record: Record): string {
   return `the last try of ${show(record)} is in doubt, and a replay fails before it, because a result was too large`;
 }
 
-function advise({ placement }: Record): string {
+function advise(facts: Facts, record: Record): string {
+  const { placement } = record;
   const isKnownByArguments = placement?.arguments && !placement.keyDefinition;
-  return isKnownByArguments ? `${KEEP_PATH}. If only its arguments vary, give the effect { key, varies }` : KEEP_PATH;
+  const forArguments = isKnownByArguments ? ". If only its arguments vary, give the effect { key, varies }" : "";
+  return adviseNewLoop(facts, record) || KEEP_PATH + forArguments;
+}
+
+/** Returns the advice for an unreached effect of a tool if this attempt has started a new loop, or else "". */
+function adviseNewLoop({ newLoop }: Facts, record: Record): string {
+  const isInTool = enclosingIds(record).length >= 2;
+  if (!newLoop || !isInTool) return "";
+  const { agent, other } = newLoop;
+  const cause = other.length ? `${other.join(", ")} is new or has changed` : "its messages or its context are new";
+  return `The agent ${JSON.stringify(agent)} has started a new loop, because ${cause}. ${adviseLoop(newLoop)}`;
+}
+
+function adviseLoop({ other, varies }: NewLoop): string {
+  const option = other.length ? adviseVaries(other, varies, "adapter") : "name it in the adapter's { varies }";
+  const remedy = `If a field says nothing about the work, ${option}, which continues the recorded loop`;
+  return `${remedy}. The adapter's { key } prevents this for the loops that start later`;
 }
 
 export function explainLoss(facts: Facts, record: Record): string {
@@ -106,11 +131,12 @@ export function explainLoss(facts: Facts, record: Record): string {
 
 /** Returns further sentences for a hold if an agent's loop has started again since the record, or else "". */
 function explainReplacedLoop(facts: Facts, record: Record): string {
-  for (const [token, agent] of facts.replacedLoops) {
+  for (const [token, loop] of facts.replacedLoops) {
     if (record.runToken >= token) continue;
-    const cause = `The agent ${JSON.stringify(agent)} has another prompt than was recorded, or its tools capture other data, so its loop has started again`;
+    const cause = `The agent ${JSON.stringify(loop.agent)} has another prompt than was recorded, or its tools capture other data, so its loop has started again`;
     const remedy = "If it is the same work, settle this as completed, which continues the recorded loop";
-    return `. ${cause}. ${remedy}. Pass { key } to its adapter`;
+    const forLater = loop.other.length ? adviseLoop(loop) : "Pass { key } to its adapter";
+    return `. ${cause}. ${remedy}. ${forLater}`;
   }
   return "";
 }

@@ -5,7 +5,7 @@ import { RecordInProgress, type RecordUnknown } from "../base/errors.js";
 import { BeginOutcome, OwnerLossPolicy, type Placement } from "../base/generated/tenure/v1/dedup_pb.js";
 import { type RunContext, throwAsRunEnded } from "../jobs/context.js";
 import { Attempt } from "../session/records/records.js";
-import { decideInputs } from "./decisions.js";
+import { decideInputs, type InputRules } from "./decisions.js";
 import type { Question } from "./facts.js";
 import { holdError } from "./path.js";
 import type { RunState } from "./state.js";
@@ -39,8 +39,8 @@ export async function holdPath(
 }
 
 /** Holds the occurrence for the inputs in `other`. Returns why the call has to run again instead, or "". */
-export async function checkInputs(state: RunState, call: Subject, other: string[], canRunAgain = false) {
-  const { action, why, inputs = [] } = decideInputs(state.facts, call, other, { canRunAgain });
+export async function checkInputs(state: RunState, call: Subject, other: string[], given: Partial<InputRules> = {}) {
+  const { action, why, inputs = [] } = decideInputs(state.facts, call, other, { canRunAgain: false, ...given });
   if (action !== "hold") return why;
   const tags = inputs.map((each) => state.facts.tagOf(each));
   const { key, name, detail } = call;

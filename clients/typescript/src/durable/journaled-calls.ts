@@ -5,7 +5,6 @@
 
 import { now } from "../base/clock.js";
 import { decodeError, encodeError, type Rebuilt } from "../base/codec/exceptions.js";
-import { isSubject } from "../base/codec/instances.js";
 import { callId } from "../base/codec/keys.js";
 import { attachChanges } from "../base/codec/results.js";
 import { VALUE_BYTES_MAX } from "../base/codec/values.js";
@@ -98,7 +97,12 @@ export class JournaledCall implements OpenCall {
       throw error;
     });
     if (this.takeKey) this.#key = this.takeKey();
-    if (this.call.inputs?.hasBlobs) await this.call.inputs.readBlobs();
+    if (this.call.inputs?.hasBlobs) {
+      await this.call.inputs.readBlobs().catch((error) => {
+        this.state.reject(this.#key, error);
+        throw error;
+      });
+    }
     if (this.state.context.valid) journal.reachStop(this.#group);
 
     const exact =
@@ -283,12 +287,10 @@ export class JournaledCall implements OpenCall {
     const [parent] = this.#ancestors;
     const { state, call, isStep } = this;
     const about = { ...call.description, key };
-    const { given = [], inputs } = call;
-    const self = !isStep && isSubject(call.callee.self) ? call.callee.self : undefined;
-    const isNested = parent !== undefined && !parent.call.isWrapper;
+    const isShownAtOnce = isStep || (parent !== undefined && !parent.call.isWrapper);
     const caller = { inside: this.entry.inside, started: parent ? parent.#startEvent : 0 };
     const roots = loop?.roots ?? [];
-    this.omitted = new OmittedChanges(state, { about, caller, isNested, given, self, inputs, roots, isStep });
+    this.omitted = new OmittedChanges(state, { about, caller, inputs: call.inputs, roots, isStep, isShownAtOnce });
     this.changes = loop && new Recording(state, about, loop, parent?.changes, this.omitted);
   }
 
@@ -330,8 +332,8 @@ export class JournaledCall implements OpenCall {
   /** Calls the user's function inside this call. */
   invoke<T>(work: () => T | PromiseLike<T>): T | PromiseLike<T> {
     const { changes } = this;
-    this.omitted.watchArguments();
-    const watched = () => (changes ? changes.record(work) : this.omitted.invoke(work));
+    this.omitted.hasRun = true;
+    const watched = () => (changes ? changes.record(work) : work());
     return this.state.enter(this.#key, watched, this);
   }
 
@@ -372,7 +374,7 @@ export class JournaledCall implements OpenCall {
     }
 
     const otherInputs = this.omitted.listOtherInputs(entry.patches);
-    if (otherInputs.length) await checkInputs(state, about, otherInputs);
+    if (otherInputs.length) await checkInputs(state, about, otherInputs, { varies: this.call.inputs?.varies });
     this.loadChanges(entry.patches, { isError: true });
     this.#claimChildren();
     this.#replaysError = true;

@@ -9,20 +9,17 @@
 import { callId } from "../base/codec/keys.js";
 import { quoted } from "../base/descriptions.js";
 import { CallNotice, CallState } from "../base/generated/tenure/v1/job_pb.js";
+import { THIS } from "../base/inputs/callables.js";
 import { warnOnce } from "../base/log.js";
 import type { Entry } from "../jobs/reporting/call-log.js";
-import { watchFields } from "./changes/arguments.js";
-import { readPart } from "./changes/containers.js";
-import { digestField } from "./changes/fields.js";
+import type { CallInputs } from "./call-inputs.js";
 import { type Caller, explain, type Field, findField, nameFields } from "./changes/omissions.js";
 import { type Changes, listOmissions, type Omission } from "./changes/patches.js";
 import { Plan } from "./changes/plans.js";
-import { nameField, SwitchedFields } from "./changes/switched-fields.js";
 import { decideUnrestored } from "./decisions.js";
 import { adviseVaries } from "./explanations.js";
 import type { Named } from "./facts.js";
 import { holdPath } from "./holds.js";
-import type { Inputs } from "./inputs/inputs.js";
 import type { RunState } from "./state.js";
 
 /** Of the stored omissions of one call, as JSON. */
@@ -40,13 +37,11 @@ export function holdUnlessAccepted(state: RunState, about: Named, why: string): 
 interface Subject {
   about: Named;
   caller: Caller;
-  isNested: boolean;
-  given: readonly unknown[];
-  /** An effect's `this`, which is also the first of `given`. */
-  self: object | undefined;
-  inputs: Inputs | undefined;
+  inputs: CallInputs | undefined;
   roots: readonly object[];
   isStep: boolean;
+  /** False for an outermost effect, whose change to `this` gets a notice only from a replay that lacks it. */
+  isShownAtOnce: boolean;
 }
 
 export class OmittedChanges {
@@ -54,13 +49,15 @@ export class OmittedChanges {
   hasOnlyInputs = false;
   /** The digests that an effect's record has, and that its result needs not. */
   recordedInputs = "";
+  /** True once the call's function has started. */
+  hasRun = false;
+  /** The digests of the inputs after the call, if it has changed them. */
+  after: string | undefined;
   readonly #entry: Entry;
   #omissions: Omission[] = [];
-  #compareArguments: ((roots: readonly object[]) => Omission[]) | undefined;
-  #switched: SwitchedFields | undefined;
+  #changedInputs: string | undefined;
   #whyLost = "";
   #isMerged = false;
-  #hasChangedInputs = false;
 
   constructor(
     private readonly state: RunState,
@@ -69,17 +66,9 @@ export class OmittedChanges {
     this.#entry = state.context.callLog.current;
   }
 
-  /** Takes a snapshot of the arguments, before the call's function runs. */
-  watchArguments(): void {
-    const { given, self } = this.call;
-    if (!given.length || this.#compareArguments) return;
-    this.#compareArguments = watchFields(given.map((each) => (each === self ? undefined : each)));
-    this.#switched = self && new SwitchedFields(self);
-  }
-
   /** The digests to store beside the outcome, if any. */
   get inputs(): string | undefined {
-    const digests = this.#hasChangedInputs ? this.call.inputs?.digestUnchanged() : this.call.inputs?.digests;
+    const digests = this.#changedInputs ?? this.call.inputs?.digests;
     return digests && digests !== this.recordedInputs ? digests : undefined;
   }
 
@@ -88,24 +77,20 @@ export class OmittedChanges {
     return !this.call.isStep;
   }
 
-  /** Runs the function of a call that has no loop's context. */
-  invoke<T>(work: () => T | PromiseLike<T>): T | PromiseLike<T> {
-    return this.#switched ? this.#switched.watch(work) : work();
-  }
-
-  /** Returns the omissions to store: these, and those in the arguments. Warns of them unless the changes are lost. */
+  /** Returns the omissions to store: these, and those in the inputs. Warns of them unless the changes are lost. */
   collect(inContext: Omission[], { isLost = false } = {}): Omission[] {
-    const omissions = shorten([...inContext, ...(this.#compareArguments?.(this.call.roots) ?? [])]);
-    this.#warn(omissions, { isLost, isShown: true });
+    const changes = this.hasRun ? this.call.inputs?.findChanges(this.call.roots) : undefined;
+    this.#changedInputs = changes?.inputs;
+    this.after = changes?.after;
+    const omissions = shorten([...inContext, ...(changes?.omitted ?? [])]);
+    this.#warn(omissions, { isLost });
     return omissions;
   }
 
   /** An enclosing call's replay skips this one, so then only a notice from now can make that success doubtful. */
-  #warn(all: Omission[], { isLost = false, isShown = false }): void {
+  #warn(omissions: Omission[], { isLost = false }): void {
     const { context, replay, handOver, restorer } = this.state;
     const { about } = this.call;
-    this.#hasChangedInputs ||= all.some((each) => each.cause === "argument");
-    const omissions = all.filter((each) => !this.#isExcused(each));
     const fields = omissions.map((each) => this.#find(each));
     for (const each of fields) restorer.omissions.made.add(each, about.key);
     if (!fields.length || isLost) return;
@@ -117,41 +102,25 @@ export class OmittedChanges {
     }
     const warning = quoted(this.#explain(fields, "A replay that lacks the change is held for review"));
     warnOnce(context.log, warning, warning);
-    if (isShown) this.showNotice();
+    if (this.call.isShownAtOnce || omissions.some((each) => each.input?.[0] !== THIS)) this.showNotice();
   }
 
   #explain(fields: Field[], consequence: string): string {
-    const own = fields.flatMap(({ omission }) => this.#findOwnField(omission) ?? []);
-    const names = [...new Set(own)].slice(0, ADVISED_MAX).map((each) => `this.${each}`);
-    const advice = names.length ? `. If the change does not matter, ${adviseVaries(names)}` : "";
+    const { inputs } = this.call;
+    const names = [...new Set(fields.flatMap((each) => inputs?.nameVarying(each.omission) ?? []))].slice(
+      0,
+      ADVISED_MAX,
+    );
+    const advice = names.length ? `. If the change does not matter, ${adviseVaries(names, inputs?.varies)}` : "";
     return `${this.call.about.name} ${explain(fields, consequence + advice, this.#whyLost)}`;
-  }
-
-  /** Returns the field of `this` that an omission is in. */
-  #findOwnField({ cause, path: [root, field = ""] }: Omission): string | undefined {
-    return cause === "argument" && this.call.inputs?.hasThis && root === 0 ? String(field) : undefined;
-  }
-
-  #isExcused(omission: Omission): boolean {
-    const field = this.#findOwnField(omission);
-    return field !== undefined && Boolean(this.call.inputs?.mayLose(field));
-  }
-
-  /** Returns the switched fields to store, if there are any, and warns of them. */
-  collectSwitched(): Changes["switched"] {
-    const switched = this.#switched?.find(this.call.roots) ?? {};
-    const fields = Object.keys(switched).map(nameField);
-    this.#warn(fields.map(inThis), { isShown: this.call.isNested });
-    return fields.length ? switched : undefined;
   }
 
   /** Returns the stored changes of a call that has no loop's context, or "" if there are none. */
   encode(): string {
     const { context, restorer } = this.state;
     const omitted = this.collect([]);
-    const switched = this.collectSwitched();
-    const { inputs } = this;
-    this.hasOnlyInputs = !omitted.length && !switched;
+    const { inputs, after } = this;
+    this.hasOnlyInputs = !omitted.length;
     if (this.hasOnlyInputs && !inputs) return "";
     const occurrence = callId(context.message.idempotencyKey);
     return JSON.stringify({
@@ -160,8 +129,8 @@ export class OmittedChanges {
       patches: [],
       shared: omitted.length > 0,
       omitted,
-      switched,
       inputs,
+      after,
     } satisfies Changes);
   }
 
@@ -175,14 +144,17 @@ export class OmittedChanges {
 
   /** Takes the stored changes of an outcome that is replayed. An older client may have named no fields. */
   load(text: string): void {
-    const { given, self, roots } = this.call;
-    const { occurrence, patches = [], lost = "", shared, omitted, switched }: Changes = JSON.parse(text);
-    const lacking = switched && self ? new SwitchedFields(self).listLacking(switched).map(inThis) : [];
+    const { inputs, roots } = this.call;
+    const changes: Changes = JSON.parse(text);
+    const { occurrence, patches = [], lost = "", shared, omitted } = changes;
+    const lacking = inputs?.listOlderOmissions(changes) ?? [];
+    this.after = changes.after;
     if (text === UNNAMED) {
-      const first = given.findIndex((each) => typeof each === "object");
+      const first = inputs?.objects.findIndex((each) => typeof each === "object") ?? -1;
       this.add([{ cause: "argument", path: [first] }]);
     } else if (occurrence !== callId(this.state.context.message.idempotencyKey)) {
-      if (patches.length || lost || shared || lacking.some((each) => !this.#isExcused(each))) this.showNotice();
+      const isLacking = [...lacking, ...(omitted ?? [])].some((each) => !this.#isPresent(each));
+      if (patches.length || lost || isLacking || (shared && !omitted?.length)) this.showNotice();
     } else {
       this.add(lacking);
       this.#whyLost = lost;
@@ -193,11 +165,7 @@ export class OmittedChanges {
 
   /** Returns the inputs that differ from those of a stored outcome, or else from those of an effect's record. */
   listOtherInputs(text: string, placement?: { inputs: string; arguments: string }): string[] {
-    const { inputs } = this.call;
-    if (!inputs) return [];
-    const { inputs: stored }: Partial<Changes> = JSON.parse(text || "{}");
-    const digests = stored || placement?.inputs;
-    return digests ? inputs.listOther(digests) : inputs.listOtherArguments(placement?.arguments ?? "");
+    return this.call.inputs?.listOther(JSON.parse(text || "{}"), placement) ?? [];
   }
 
   add(omissions: Omission[]): void {
@@ -208,7 +176,7 @@ export class OmittedChanges {
   holdIfIncomplete(): Promise<never> | undefined {
     const { made, accepted } = this.state.restorer.omissions;
     const { about, isStep } = this.call;
-    const lacking = this.#omissions.splice(0).filter((each) => !this.#isPresent(each) && !this.#isExcused(each));
+    const lacking = this.#omissions.splice(0).filter((each) => !this.#isPresent(each));
     const fields = lacking.map((each) => this.#find(each)).filter((each) => !made.has(each, about.key));
     if (!fields.length) return undefined;
     this.showNotice();
@@ -220,14 +188,14 @@ export class OmittedChanges {
     return holding;
   }
 
-  #isPresent({ path, digest, edit, wasEmpty }: Omission): boolean {
-    if (wasEmpty) return this.call.self !== undefined && readPart(this.call.self, path[1]) != null;
-    if (digest) return digestField(this.call.given, path) === digest;
+  #isPresent(omission: Omission): boolean {
+    const { cause, edit } = omission;
+    if (cause === "argument") return this.call.inputs?.lacks(omission, this.after) === false;
     return edit !== undefined && new Plan(this.call.roots, () => false).has(...edit);
   }
 
   #find(omission: Omission): Field {
-    return findField(omission.cause === "argument" ? this.call.given : this.call.roots, omission);
+    return findField(omission.cause === "argument" ? (this.call.inputs?.objects ?? []) : this.call.roots, omission);
   }
 
   /** Reports that the result is from a person or a lookup, so that the call's changes are unknown. */
@@ -241,13 +209,11 @@ export class OmittedChanges {
   }
 }
 
-const inThis = (field: string): Omission => ({ cause: "argument", path: [0, field] });
-
 /** Returns the distinct omissions. If they are too large to store, returns those of the objects around them. */
 function shorten(omissions: Omission[]): Omission[] {
   const distinct = [...new Map(omissions.map((each) => [JSON.stringify(each), each])).values()];
   if (JSON.stringify(distinct).length <= LENGTH_MAX) return distinct;
-  const hasValues = distinct.some((each) => each.edit || each.digest);
+  const hasValues = distinct.some((each) => each.edit || each.input);
   const longest = distinct.reduce((most, each) => Math.max(most, each.path.length), 0);
   return shorten(distinct.map(({ cause, path }) => ({ cause, path: hasValues ? path : path.slice(0, longest - 1) })));
 }

@@ -31,7 +31,6 @@ const SLOW_POLL_MS = 1_000;
 const FAST_POLLERS_MAX = 20;
 /** The time that a run keeps for reporting that it waits for an approval. */
 const REPORT_MS = 5_000;
-const INPUTS_BYTES_MAX = 2_048;
 
 /** "SOURCE/NAME" for each effect with a key that this process has defined. A key's definition starts with its source. */
 export const definitions = new Set<string>();
@@ -140,8 +139,7 @@ export class Path {
       inside: call.inside.join("/"),
       standsFor,
       arguments: call.digests,
-      // Without these digests, a replay compares those beside the result, or else `arguments`.
-      inputs: Number(call.inputs?.length) <= INPUTS_BYTES_MAX ? call.inputs : "",
+      inputs: call.inputs,
       afterLoss: this.stepNotStored,
       jobScope: call.hasJobScope,
     };

@@ -5,13 +5,11 @@
  */
 
 import { AsyncLocalStorage } from "node:async_hooks";
-import { isDeepStrictEqual } from "node:util";
 import { invalid } from "../base/arguments.js";
 import { now } from "../base/clock.js";
 import { RecentHashes } from "../base/codec/hashes.js";
-import { publicData } from "../base/codec/instances.js";
 import { callId } from "../base/codec/keys.js";
-import { quoted } from "../base/descriptions.js";
+import { errorText, quoted } from "../base/descriptions.js";
 import {
   ApprovalRejected,
   type InvalidArgument,
@@ -21,9 +19,11 @@ import {
   RecordUnknown,
 } from "../base/errors.js";
 import type { CallKind } from "../base/generated/tenure/v1/job_pb.js";
+import type { OlderReading } from "../base/inputs/older-digests.js";
 import type { RunContext } from "../jobs/context.js";
 import type { CallObserver } from "../jobs/extensions.js";
 import { unwrap } from "../jobs/failures.js";
+import { isRun, toolContexts } from "../jobs/marks.js";
 import type { Calls } from "../jobs/unawaited.js";
 import { Approvals } from "./approvals.js";
 import type { Call, Callee, OpenCall, RunUserCode, TakenNumbers } from "./calls.js";
@@ -32,7 +32,6 @@ import { Restorer } from "./changes/restorer.js";
 import { decideAfterStop } from "./decisions.js";
 import type { Facts } from "./facts.js";
 import { HandOver } from "./hand-overs.js";
-import type { Reading } from "./inputs/values.js";
 import type { Failures } from "./keyed-tries.js";
 import { Notices } from "./notices.js";
 import { Path } from "./path.js";
@@ -68,6 +67,8 @@ interface Failure {
 const scopes = new AsyncLocalStorage<Scope>();
 
 export class RunState {
+  /** Stands for this attempt, without keeping it in memory. */
+  readonly id = Symbol();
   readonly keyedFailures: Failures = new Map();
   /** Explains a call that a fallback keeps from being tried again. */
   keptError = "";
@@ -120,9 +121,22 @@ export class RunState {
     return scope?.state === this ? scope : this.#root;
   }
 
-  /** What is needed to read the inputs of a call from the present scope. */
-  get reading(): Reading {
-    return { ageMs: now() - this.context.receivedAt, ignored: this.scope.loop?.roots ?? [] };
+  /** What is needed to read the inputs of a call from the present scope. A replay restores the state of its loops. */
+  get reading(): OlderReading {
+    const roots = this.scope.loop?.roots ?? [];
+    const isIgnored = (value: object) => isRun(value) || toolContexts.has(value) || roots.includes(value);
+    return { ageMs: now() - this.context.receivedAt, isIgnored };
+  }
+
+  /** Calls `read`. If an input is unsupported, the attempt fails and starts no fallback, even if it catches the error. */
+  readInputs<T>(read: () => T): T {
+    try {
+      return read();
+    } catch (error) {
+      this.reject(Symbol(), error);
+      this.stopEffects(errorText(error));
+      throw error;
+    }
   }
 
   /** Calls a user's function inside the call with this key. */
@@ -151,7 +165,7 @@ export class RunState {
       throw conflictError(call, "two functions", remedy);
     }
     if (self === first.self) return;
-    const isExcusedCopy = hasKey && publicData(first.self) && isDeepStrictEqual(first.self, self);
+    const isExcusedCopy = hasKey && call.inputs?.isCopyOfThis(first.self);
     if (isExcusedCopy) return;
     throw conflictError(call, "two objects", "Pass what tells them apart as an argument, or return it from { key }");
   }

@@ -134,7 +134,10 @@ class Step<T> {
     const { state, call, key } = this;
     // The later turns of a loop would still replay their answers to the old result.
     const canRunAgain = !state.scope.isInLoop;
-    this.#whyRepeated = await checkInputs(state, { ...call.description, key }, otherInputs, canRunAgain);
+    this.#whyRepeated = await checkInputs(state, { ...call.description, key }, otherInputs, {
+      canRunAgain,
+      varies: call.inputs?.varies,
+    });
     if (!this.#whyRepeated) return false;
     state.facts.noteStepLost(savedMs);
     this.#storedAs = `${key}-repeat-${++this.#repeats}`;
@@ -163,7 +166,7 @@ class Step<T> {
     facts.noteReplay(this.key);
     this.journaled?.noteStored(savedMs, position);
     observer.hasReplayed = true;
-    observer.hasReplayedPoll = isPendingPoll(this.call.name, value, this.call.given);
+    observer.hasReplayedPoll = isPendingPoll(this.call.name, value, this.call.inputs?.objects);
     if (this.call.shown) context.callLog.current.state = CallState.REUSED;
   }
 

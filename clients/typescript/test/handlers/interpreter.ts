@@ -3,7 +3,7 @@
 import { AsyncLocalStorage } from "node:async_hooks";
 import { setTimeout as sleep } from "node:timers/promises";
 import { compileFunction } from "node:vm";
-import { ApprovalRejected, effect, NotNow, step } from "../../src/index.js";
+import { data, resource, ApprovalRejected, effect, NotNow, step } from "../../src/index.js";
 import { AgentRun, type Body } from "./agents.js";
 import { type Process, Rejection, readAnswer, Timeout } from "./services.js";
 import {
@@ -110,6 +110,10 @@ class OpaqueApi {
     return this.#customer;
   }
 }
+
+// Released clients before 0.11.0 have no marks.
+for (const each of [Account, Customer, Api]) data?.(each);
+resource?.(OpaqueApi);
 
 const fetchWith = step("fetch", (_api: object, _path: string) => behaviour.getStore()?.body(), {
   key: (_api, path) => path,

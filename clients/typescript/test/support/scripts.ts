@@ -20,7 +20,13 @@ export function using<Context>(work: (context: Context) => unknown): Execute {
 }
 
 /** Runs a loop whose model calls these tools in each turn. Returns the context. */
-export async function runScript<Context>(context: Context, ...turns: Execute[][]): Promise<Context> {
+export function runScript<Context>(context: Context, ...turns: Execute[][]): Promise<Context> {
+  return runVarying([], context, ...turns);
+}
+
+/** Like `runScript`, with the adapter's option `varies`. The tools' copy of the context is then not compared. */
+export async function runVarying<Context>(names: string[], context: Context, ...turns: Execute[][]): Promise<Context> {
+  const varies = names.length ? [...names, "toolsContext"] : [];
   const named = turns.map((each, turn) => each.map((execute, at) => ({ name: `tool${turn}${at}`, execute })));
   async function respond(_url: unknown, request?: RequestInit): Promise<Response> {
     const turn = String(request?.body).split('"role":"assistant"').length - 1;
@@ -34,7 +40,7 @@ export async function runScript<Context>(context: Context, ...turns: Execute[][]
   }
   const tools = named.flat().map(({ name, execute }) => [name, tool({ inputSchema: z.object({}), execute })]);
   const toolsContext = Object.fromEntries(tools.map(([name]) => [name, context]));
-  await durable(generateText)({
+  await durable(generateText, { varies })({
     ...({ experimental_context: context, toolsContext } as object),
     model: createOpenAI({ baseURL: "http://model.test", apiKey: "none", fetch: respond }).chat("m"),
     prompt: "Go.",

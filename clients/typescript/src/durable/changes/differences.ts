@@ -8,7 +8,7 @@ import { isDate, isMap, isSet } from "node:util/types";
 import { isPlainObject, typeName } from "../../base/codec/json.js";
 import { asData, storeResult } from "../../base/codec/results.js";
 import { hasSecret } from "../../base/codec/secrets.js";
-import { isCollection, isContainer, isExposed, publicParts, readContent, sizeOf } from "./containers.js";
+import { isCollection, isContainer, isExposed, publicParts, readContent, sizeOf } from "../../base/containers.js";
 import { fieldOf } from "./fields.js";
 import { type Edit, type Key, markOf, type Value } from "./patches.js";
 import { isInExposed, routeTo, type Snapshot, type Visit } from "./snapshots.js";

@@ -1,14 +1,12 @@
 /** Names and reads the fields that a call has changed. A field's *path* is the index of a root, followed by keys. */
 
-import { isDate, isMap } from "node:util/types";
-import { shortHash } from "../../base/codec/keys.js";
+import { isMap } from "node:util/types";
 import { hasSecret } from "../../base/codec/secrets.js";
-import { isClient, isCollection, isContainer, publicParts, readContent, readPart, sizeOf } from "./containers.js";
+import { isClient, publicParts, readContent, readPart } from "../../base/containers.js";
 import type { Key } from "./patches.js";
 import { routeTo, type Visit } from "./snapshots.js";
 
 const NAME_LENGTH_MAX = 100;
-const DIGESTED_VALUES_MAX = 2_000;
 
 /** Returns the path of a part of a visited container, up to the first key that is long, secret or no plain data. */
 export function fieldOf(visit: Visit, ...keys: unknown[]): Key[] {
@@ -40,24 +38,4 @@ export function followPath(roots: readonly unknown[], path: readonly Key[]): obj
     route.push(next);
   }
   return route;
-}
-
-/** Returns a digest of a field's value, or "" if that is missing, large, secret or no plain data. */
-export function digestField(roots: readonly unknown[], path: readonly Key[]): string {
-  const holder = [roots, ...followPath(roots, path)][path.length - 1];
-  if (!holder) return "";
-  const values = [readPart(holder, path.at(-1))];
-  const words: string[] = [];
-  // This loop also visits the parts that it appends.
-  for (const value of values) {
-    if (Object(value) !== value) words.push(`${typeof value} ${String(value)}`);
-    else if (isContainer(value) && (isCollection(value) || isDate(value))) {
-      if (values.length + sizeOf(value) > DIGESTED_VALUES_MAX) return "";
-      const parts = publicParts(value, readContent(value));
-      if (parts.size < sizeOf(value)) return ""; // A short secret could be guessed from its digest.
-      words.push(`${parts.size} parts`);
-      values.push(...[...parts].flat());
-    } else return "";
-  }
-  return words.some(hasSecret) ? "" : shortHash(JSON.stringify(words));
 }

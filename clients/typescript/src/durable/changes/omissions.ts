@@ -10,7 +10,7 @@
 
 import { isMap } from "node:util/types";
 import { typeName } from "../../base/codec/json.js";
-import { isCollection, isExposed, readPart } from "./containers.js";
+import { isCollection, isExposed, readPart } from "../../base/containers.js";
 import { followPath } from "./fields.js";
 import type { Cause, Key, Omission } from "./patches.js";
 

@@ -43,10 +43,11 @@ export interface Changes {
   shared?: boolean;
   /** What is known to be left out. An older client may have stored none, or only an empty list. */
   omitted?: Omission[] | undefined;
-  /** As from switched-fields.ts. */
+  /** From an older client: the digests of the old values that an effect has replaced in its `this`. */
   switched?: Record<string, string> | undefined;
-  /** As from inputs/inputs.ts. */
+  /** The digests of the call's inputs (call-inputs.ts), and those after the call if it has changed them. */
   inputs?: string | undefined;
+  after?: string | undefined;
 }
 
 export type Cause = "hidden" | "argument" | "shared" | "misfit" | "unstored";
@@ -55,7 +56,9 @@ export type Cause = "hidden" | "argument" | "shared" | "misfit" | "unstored";
 export interface Omission {
   cause: Cause;
   path: Key[];
-  /** The digest of an argument's new value, to tell whether a replay already has that. */
+  /** The path of the changed input, as in base/inputs/inputs.ts. */
+  input?: string[];
+  /** From an older client: the digest of an argument's new value. */
   digest?: string;
   /** From an older client: true for a field of an effect's `this`, which a replay has unless it is empty. */
   wasEmpty?: boolean;

@@ -8,7 +8,7 @@
 import { isDeepStrictEqual } from "node:util";
 import { isDate, isMap, isSet } from "node:util/types";
 import { readResult } from "../../base/codec/results.js";
-import { isCollection, isContainer, isSequence, itemsOf, readPart } from "./containers.js";
+import { isCollection, isContainer, isSequence, itemsOf, readPart } from "../../base/containers.js";
 import { type Edit, type Key, markOf, type Value } from "./patches.js";
 
 /** The state is not as the patch has found it. */

@@ -1,6 +1,6 @@
 /** Knows the objects that several runs of this process use. JavaScript cannot show what a module or a closure holds. */
 
-import { isContainer } from "./containers.js";
+import { isContainer } from "../../base/containers.js";
 import { Snapshot } from "./snapshots.js";
 
 const SEVERAL = Symbol("several runs");

@@ -12,8 +12,6 @@ import { AsyncLocalStorage, createHook } from "node:async_hooks";
 export interface Owner {
   startSlice(): void;
   endSlice(): void;
-  /** Notes that a call inside this one gets its slices from now on. */
-  missSlices?(): void;
 }
 
 const owners = new AsyncLocalStorage<Owner | undefined>();
@@ -35,7 +33,6 @@ const hook = createHook({
 
 /** Gives `owner` the slices of `work`, and of everything that it starts. */
 export async function observe<T>(owner: Owner, work: () => T | PromiseLike<T>): Promise<T> {
-  owners.getStore()?.missSlices?.();
   observers += 1;
   if (observers === 1) hook.enable();
   try {

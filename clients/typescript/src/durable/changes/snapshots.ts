@@ -1,6 +1,14 @@
 /** A shallow copy of each container that some roots reach. Its size is bounded, because it is compared often. */
 
-import { type Content, hasContent, isContainer, isExposed, publicParts, readContent, sizeOf } from "./containers.js";
+import {
+  type Content,
+  hasContent,
+  isContainer,
+  isExposed,
+  publicParts,
+  readContent,
+  sizeOf,
+} from "../../base/containers.js";
 
 const VALUES_MAX = 50_000;
 /** The parts of a larger container are visited last, so that a catalogue cannot crowd out a cart. */
@@ -25,7 +33,6 @@ export class Snapshot {
   constructor(
     readonly roots: readonly object[],
     valuesMax = VALUES_MAX,
-    skips = (_container: object, _visited: number) => false,
   ) {
     let left = valuesMax;
     let queue: Visit[] = roots.map((container, key) => ({ container, key }));
@@ -34,7 +41,7 @@ export class Snapshot {
       // This loop also visits the parts that it appends to `queue`.
       for (const visit of queue) {
         const { container } = visit;
-        if (this.visits.has(container) || skips(container, this.visits.size)) continue;
+        if (this.visits.has(container)) continue;
         this.visits.set(container, visit);
         const size = sizeOf(container);
         if (size > left) {

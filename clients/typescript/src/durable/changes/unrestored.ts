@@ -8,7 +8,7 @@
 import { createHash } from "node:crypto";
 import { isAnyArrayBuffer } from "node:util/types";
 import { typeName } from "../../base/codec/json.js";
-import { type Content, isClient, isCollection, isContainer, publicParts, readContent } from "./containers.js";
+import { type Content, isClient, isCollection, isContainer, publicParts, readContent } from "../../base/containers.js";
 import { fieldOf } from "./fields.js";
 import type { Key } from "./patches.js";
 import { isInExposed, routeTo, Snapshot, type Visit } from "./snapshots.js";

@@ -2,21 +2,26 @@
 
 import { checkChoice, checkOptions, invalid, wrongValue } from "../../base/arguments.js";
 import { checkFunction, checkName } from "../../base/checks.js";
-import { digestArguments, isSubject } from "../../base/codec/instances.js";
+import { digestArguments } from "../../base/codec/instances.js";
 import { isPlainObject, typeName } from "../../base/codec/json.js";
 import { checkIdentity, effectSuffix, fingerprint, looseFingerprint, runKey } from "../../base/codec/keys.js";
-import { findSecretParameters, listParameters, MASK } from "../../base/codec/secrets.js";
+import { findSecretParameters, MASK } from "../../base/codec/secrets.js";
 import { describeCall, quoted } from "../../base/descriptions.js";
 import { TenureError } from "../../base/errors.js";
+import { Callable } from "../../base/inputs/callables.js";
+import { wrappers } from "../../base/inputs/closures.js";
+import { identifyData, readVaries } from "../../base/inputs/inputs.js";
+import { resource } from "../../base/inputs/marks.js";
+import { OlderMethod } from "../../base/inputs/older-digests.js";
 import { warnOnce } from "../../base/log.js";
 import { activeRuns, currentRun } from "../../jobs/current.js";
 import { isRun, toolContexts } from "../../jobs/marks.js";
 import { captureSite } from "../../jobs/reporting/sites.js";
 import { attach, currentDurableRun } from "../attachment.js";
+import { CallInputs } from "../call-inputs.js";
 import type { Call } from "../calls.js";
 import { performEffect } from "../effects.js";
-import { Inputs } from "../inputs/inputs.js";
-import { Method, wrappers } from "../inputs/services.js";
+import { adviseVaries } from "../explanations.js";
 import { KeyedTry } from "../keyed-tries.js";
 import { addDefinition } from "../path.js";
 import type { RunState } from "../state.js";
@@ -36,13 +41,13 @@ type Property<A extends unknown[]> = A[0] extends object | undefined ? keyof Non
 export interface KeyOptions<A extends unknown[] = never, This = unknown> {
   /**
    * Identifies a call in place of its arguments: a function of the arguments, or the names of properties of the first
-   * argument. Use it when an argument may differ in the next attempt, or is not plain data.
+   * argument. Use it when an argument may differ in the next attempt.
    */
   key?: ((this: This, ...args: A) => unknown) | Property<A> | readonly Property<A>[];
   /**
-   * A stored outcome answers only a call with the same inputs: the arguments, and the public data of `this`. This names
-   * those that may differ: a property of the first argument (`"text"`), a parameter, a position from `"0"`, or a field
-   * (`"this.worker"`, `"order.status"`). A minifier renames parameters, so use positions there.
+   * A stored outcome answers only a call with the same inputs: the arguments, `this` and the captured variables. This
+   * names those that may differ: a property of the first argument (`"text"`), a parameter, a variable, a position from
+   * `"0"`, or a field (`"this.worker"`, `"order.status"`). A minifier renames parameters, so use positions there.
    */
   varies?: string | readonly string[];
 }
@@ -113,23 +118,25 @@ export function effect<A extends unknown[], T, This = unknown>(
   // Each record stores how its key was derived, so a later attempt notices if a deploy has changed that.
   const source = typeof options.key === "function" ? String(options.key) : [options.key].flat();
   const keySourceDigest = options.key === undefined ? "" : fingerprint(source).toString("hex", 0, 8);
-  const wrapped = wrap(define("effect", name, fn, options), (state, call, { key, values, shown, self, args }) => {
-    const isNeeded = () => (typeof approval === "boolean" ? approval : approval.apply(self, args));
-    const describeInstances = () => call.inputs?.describeInstances();
-    // An approver's rejection still counts after a deploy has removed the option `approval`.
-    const checksApproval = approval !== false || state.context.message.decisions.length > 0;
-    const keyFor = (other: string) => runKey(state.context.message, effectSuffix(other, values, key));
-    return performEffect(state, call, effectSuffix(name, values, key), {
-      policy,
-      lookup: typeof inDoubt === "function" ? () => inDoubt.apply(self, args) : undefined,
-      approval: checksApproval ? { isNeeded, values, shown, self, describeInstances, source: String(fn) } : undefined,
-      arguments: key === undefined ? "" : looseFingerprint(values),
-      keyDefinition: keySourceDigest + shapeOf(key),
-      keyFor: key === undefined ? undefined : keyFor,
-      digests: digestArguments(values, self),
-      hasJobScope: options.scope === "job",
-    });
-  });
+  const wrapped = wrap(
+    define("effect", name, fn, options),
+    (state, call, { key, values, given, shown, self, args, inputs }) => {
+      const isNeeded = () => (typeof approval === "boolean" ? approval : approval.apply(self, args));
+      // An approver's rejection still counts after a deploy has removed the option `approval`.
+      const checksApproval = approval !== false || state.context.message.decisions.length > 0;
+      const keyFor = (other: string) => runKey(state.context.message, effectSuffix(other, values, key));
+      return performEffect(state, call, effectSuffix(name, values, key), {
+        policy,
+        lookup: typeof inDoubt === "function" ? () => inDoubt.apply(self, args) : undefined,
+        approval: checksApproval ? { isNeeded, values: given, shown, self, inputs, source: String(fn) } : undefined,
+        arguments: key === undefined ? "" : looseFingerprint(values),
+        keyDefinition: keySourceDigest + shapeOf(key),
+        keyFor: key === undefined ? undefined : keyFor,
+        digests: digestArguments(values, self),
+        hasJobScope: options.scope === "job",
+      });
+    },
+  );
   if (keySourceDigest) addDefinition(`${keySourceDigest}/${name}`);
   return wrapped;
 }
@@ -137,13 +144,18 @@ export function effect<A extends unknown[], T, This = unknown>(
 interface Invocation<A, This> {
   self: This;
   args: A;
-  /** The arguments that identify the call, unless it has a key. */
+  /** The arguments that the function can see. */
+  given: unknown[];
+  /** Those arguments in the form that identifies the call, unless it has a key. */
   values: unknown[];
   /** The exact arguments, for an approver to read. */
   shown: unknown;
   /** `shown` without the secret parameters. */
   masked: unknown;
   key: unknown;
+  inputs: CallInputs;
+  /** Computes `values` from the present content of the arguments. */
+  readValues(): unknown[];
 }
 
 /** What is known about a wrapped function before any call. */
@@ -159,10 +171,8 @@ interface Definition<A extends unknown[], T, This> {
   /** How many arguments the function can see, or undefined for all. */
   visibleCount: number | undefined;
   secretPositions: Set<number>;
-  /** A destructured parameter has a blank name. */
-  parameters: string[];
-  method: Method;
-  varies: string[];
+  callable: Callable;
+  method: OlderMethod;
 }
 
 /** Checks the arguments of `step` or `effect`, and reads the function's source. */
@@ -184,11 +194,10 @@ function define<A extends unknown[], T, This>(
   const source = Function.prototype.toString.call(fn);
   const hasFixedParameters = FIXED_PARAMETERS.test(source) && !/\barguments\b|\[native code]/.test(source);
   const visibleCount = hasFixedParameters ? fn.length : undefined;
-  const parameters = listParameters(source).map((each) => (/^\s*[\w$]+\s*$/.test(each) ? each.trim() : ""));
-  const varies = readVaries(label, options);
   const secretPositions = findSecretParameters(source);
-  const method = new Method(name, fn);
-  return { kind, name, label, fn, source, keyOf, visibleCount, secretPositions, parameters, method, varies };
+  const callable = defineInputs(label, fn, options);
+  const method = new OlderMethod(name, fn);
+  return { kind, name, label, fn, source, keyOf, visibleCount, secretPositions, callable, method };
 }
 
 /** Throws inside a run, where a function may capture data that no replay can compare. */
@@ -207,16 +216,23 @@ function rejectInsideRun(label: string): void {
 }
 
 /** Checks the option `varies`. A minifier may have renamed a parameter, so an unknown name is no error. */
-function readVaries(label: string, { key, varies = [] }: { key?: unknown; varies?: unknown }) {
-  const names = [varies].flat();
-  if (!names.every((each): each is string => typeof each === "string" && each !== "")) {
-    throw wrongValue("varies", `the names of inputs of ${label}, such as "text" or ["text", "this.worker"]`, varies);
-  }
-  const isArgument = (name: string) => !/^this($|\.)/.test(name);
-  const fixed = names.find((each) => (key === undefined ? isArgument(each) : [key].flat().includes(each)));
+function defineInputs(
+  label: string,
+  fn: object,
+  { key, varies: given }: { key?: unknown; varies?: unknown },
+): Callable {
+  const varies = readVaries(given, `inputs of ${label}, such as "text" or ["text", "this.worker"]`);
+  const identifies = (name: string, variables: string[]) =>
+    key === undefined
+      ? !["this", "captured", ...variables].includes(name.replace(/\..*/, ""))
+      : [key].flat().includes(name);
+  const advise = (name: string, variables: string[]) =>
+    identifies(name, variables) ? "" : adviseVaries([name], varies);
+  const callable = new Callable(fn, `${label} was not called`, varies, advise);
+  const fixed = varies.find((each) => identifies(each, callable.variables));
   if (fixed)
     throw invalid("varies", `${fixed} identifies a call of ${label}, so it cannot vary. Pass a key without it`);
-  return names;
+  return callable;
 }
 
 /** Returns the function that the user calls. In a run, it describes each call and passes it to `perform`. */
@@ -236,7 +252,7 @@ function wrap<A extends unknown[], T, This>(
     return state.calls.start(`${kind}(${name})`, start, kind);
   }
   wrappers.set(wrapped, definition.method.source);
-  return Object.defineProperties(wrapped, { name: { value: fn.name || name }, length: { value: fn.length } });
+  return Object.defineProperties(resource(wrapped), { name: { value: fn.name || name }, length: { value: fn.length } });
 }
 
 /** Rejects an effect. Calls a step's function without storing its result. */
@@ -260,16 +276,23 @@ async function callOutsideRun<A extends unknown[], T, This>(
 /** Reads a call's arguments and its key. Throws if they cannot identify the call in another attempt. */
 function identify<A extends unknown[], T, This>(
   state: RunState,
-  { label, keyOf, visibleCount, secretPositions }: Definition<A, T, This>,
+  { label, keyOf, visibleCount, secretPositions, callable, method }: Definition<A, T, This>,
   self: This,
   args: A,
 ): Invocation<A, This> {
-  const { values, shown, masked } = readArguments(args.slice(0, visibleCount), secretPositions);
+  const { values: given, shown, masked } = readArguments(args.slice(0, visibleCount), secretPositions);
+  const { reading } = state;
+  const call = { callable, method, self, args: args.slice(0, given.length), hasKey: keyOf !== undefined };
+  const inputs = state.readInputs(() => new CallInputs(reading, call));
   try {
     const key = keyOf?.(self, args);
     if (keyOf) checkIdentity(key, `change the key of ${label}`, "key");
-    else checkIdentity(values, `pass { key } to identify the calls of ${label}`, "arguments");
-    return { self, args, values, shown, masked, key };
+    // The content of a blob is not known yet.
+    else if (inputs.hasBlobs) checkIdentity(given, `pass { key } to identify the calls of ${label}`, "arguments");
+    const values = keyOf ? given : [identifyData(given, reading)].flat();
+    const isPlain = values.every((each, at) => each === given[at]);
+    const readValues = () => (isPlain ? given : [identifyData(given, { ...reading, isLenient: true })].flat());
+    return { self, args, given, values, shown, masked, key, inputs, readValues };
   } catch (error) {
     state.reject(Symbol(), error); // The attempt fails even if the handler catches this.
     throw error;
@@ -279,25 +302,21 @@ function identify<A extends unknown[], T, This>(
 /** Describes one call for the replay engine. */
 function buildCall<A extends unknown[], T, This>(
   state: RunState,
-  { kind, name, label, fn, source, keyOf, parameters, method, varies }: Definition<A, T, This>,
-  { self, args, values, masked, key }: Invocation<A, This>,
+  { kind, name, label, fn, source, keyOf }: Definition<A, T, This>,
+  { self, args, masked, key, inputs, readValues }: Invocation<A, This>,
 ): Call<Awaited<T>> {
   const description = describeCall(name, masked, key);
-  const readIdentity = () => `${name}/${looseFingerprint(keyOf ? [keyOf(self, args)] : values)}`;
+  const readIdentity = () => `${name}/${looseFingerprint(keyOf ? [keyOf(self, args)] : readValues())}`;
   const guard = new IdentityGuard(state, label, readIdentity);
   guard.rejectIfLeftByEffect();
   const invoke = () => fn.apply(self, args);
-  const subject = isSubject(self) ? self : undefined;
   const site = captureSite(state.context.message.mayHaveSteps || state.unfinished.size > 0);
-  // Without a key, the arguments identify the call.
-  const given = { args: keyOf && args.slice(0, values.length), parameters, self: subject, method, site, varies };
   return {
     name,
     description,
     shown: { input: masked, site },
     keepsError: () => true,
-    given: subject ? [subject, ...values] : values,
-    inputs: keyOf || subject ? new Inputs(state.reading, given) : undefined,
+    inputs,
     // Steps are numbered, so with a key it is harmless if several closures or objects make the same call.
     callee: kind === "step" && keyOf ? { fn: source } : { fn, self },
     work: () => (kind === "step" ? guard.runStep(invoke) : guard.runEffect(invoke)),

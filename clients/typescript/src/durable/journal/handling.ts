@@ -10,8 +10,6 @@ interface Source {
   lineStarts: number[];
   /** The functions whose promises a `catch` returns without `await`. Their stacks do not show that block. */
   handlers: Set<string>;
-  /** The fields that it assigns, other than those of `this`. */
-  assigned: Set<string>;
   /** A `catch` clause has the `id` of its `try`. A "guarded" block has the negated one of its `catch`. */
   blocks: { kind: string; id: number; start: number; end: number; isInstant: boolean }[];
 }
@@ -20,7 +18,6 @@ const FRAME = /^\s+at (?:async )?(?:\S*?([\w$]*)(?: [^(]*)? \()?(.+):(\d+):(\d+)
 const TOKEN = /\s+|\/\/.*|\/\*[\s\S]*?\*\/|("(?:\\[\s\S]|[^"\\\n])*"|'(?:\\[\s\S]|[^'\\\n])*'|[\w$]+|=>|\+\+|--|.)/y;
 const REST_OF_TEMPLATE = /(?:\\[\s\S]|[^\\])*?(?:`|\$\{)/y;
 const REST_OF_PATTERN = /(?:\\.|\[(?:\\.|[^\]\\\n])*\]|[^/\\[\n])+\//y;
-const ASSIGNED = /(?<=(?<!\bthis)\.)[\w$]+(?=(?:\.[\w$]+)*\s*=(?!=))/g;
 const MEMBERS = /(?:\.[\w$]+)*/y;
 const BEFORE_PATTERN = /^(?:[(,=:[!&|?{;+]|=>|return|case|)$/;
 /** A callback that cannot wait, and has no function inside it that could run later. */
@@ -61,15 +58,6 @@ export function mayCatchTimeout(site: Site | undefined, earlier: Site | undefine
   const catches = listBlocks(site)?.filter((each) => each.startsWith("catch")) ?? [];
   const guarded = catches.map((each) => each.replace(/^catch (.*) (\d+)\S* \d+$/, "guarded $1 -$2 1"));
   return guarded.some((each) => listBlocks(earlier)?.includes(each));
-}
-
-/** Returns false if the files that have led to a call never assign a field of this name. */
-export function mayAssign(site: Site | undefined, field: string): boolean {
-  const files = String(site?.stack)
-    .split("\n")
-    .flatMap((frame) => FRAME.exec(frame)?.[2] ?? []);
-  const own = files.filter((file) => !file.includes(CLIENT_FOLDER) && !file.startsWith("node:"));
-  return own.some((file) => readSource(file)?.assigned.has(field) ?? true);
 }
 
 /** Returns whether a stack lacks its outer frames. V8 drops those at a promise with two consumers, as in a task pool. */
@@ -153,6 +141,5 @@ export function scan(text: string): Source | undefined {
     previous = token;
   }
   const lineStarts = [0, ...Array.from(text.matchAll(/\r\n|[\n\r\u2028\u2029]/g), (it) => it.index + it[0].length)];
-  const assigned = new Set(text.match(ASSIGNED));
-  return open.length ? undefined : { lineStarts, handlers, assigned, blocks };
+  return open.length ? undefined : { lineStarts, handlers, blocks };
 }

@@ -10,13 +10,14 @@ import type { ModelMessage, ToolSet } from "ai";
 import { checkOptions, invalid, wrongValue } from "../../base/arguments.js";
 import { digest } from "../../base/codec/keys.js";
 import { quoted } from "../../base/descriptions.js";
+import { readVaries } from "../../base/inputs/inputs.js";
 import { rememberModules } from "../../base/own-modules.js";
 import { get } from "../../base/properties.js";
 import { currentDurableRun, type DurableRun } from "../../durable/attachment.js";
 import { share } from "../../durable/changes/sharing.js";
 import { currentRun } from "../../jobs/current.js";
-import { digestCaptured } from "../../models/loops/captured.js";
 import { Loop } from "../../models/loops/loop.js";
+import { LoopInputs } from "../../models/loops/loop-inputs.js";
 import { identifyData } from "../../models/loops/shared-data.js";
 import { type Model, missingFeature, recordModel, resolveModel } from "./models.js";
 import { type OpenCalls, recordTool } from "./tools.js";
@@ -36,6 +37,12 @@ export interface DurableOptions {
    * `oneWrite`. A tool that is wrapped in `effect` takes the option there.
    */
   oneWrite?: readonly string[];
+  /**
+   * Without `key`, a replay must have the same context, and tools that capture the same data. This names what may differ:
+   * a field (`"context.requestId"`, `"toolsContext.refund.trace"`, `"options.trace"`), a variable that a tool captures,
+   * or all that one tool captures (`"tools.search"`).
+   */
+  varies?: string | readonly string[];
 }
 
 type StopCondition = (progress: unknown) => boolean | PromiseLike<boolean>;
@@ -60,6 +67,7 @@ type Generate = (settings: Settings) => unknown;
 type AgentClass = new (settings: Settings) => { generate(call: object): unknown; stream(call: object): unknown };
 
 const CONTEXTS = ["experimental_context", "runtimeContext", "toolsContext"];
+const VARYING = 'inputs of a loop, such as "context.requestId"';
 const adapted = new WeakSet<object>();
 
 /**
@@ -75,7 +83,8 @@ export function durable<T extends ((settings: never) => unknown) | (new (setting
   target: T,
   options: DurableOptions = {},
 ): T {
-  checkOptions(options, "durable", { name: "string", key: "any", oneWrite: "any" });
+  checkOptions(options, "durable", { name: "string", key: "any", oneWrite: "any", varies: "any" });
+  readVaries(options.varies, VARYING);
   const { oneWrite = [] } = options;
   if (!Array.isArray(oneWrite) || oneWrite.some((each) => typeof each !== "string")) {
     throw wrongValue("oneWrite", 'an array of the names of tools, such as ["refund"]', oneWrite);
@@ -164,7 +173,7 @@ function invoke(options: DurableOptions, start: (adapt?: Adapt) => unknown): unk
 }
 
 /** Creates a loop that is identified by its key, or else by its messages and the plain values of its contexts. */
-function startLoop(run: DurableRun, { name, key }: DurableOptions, settings: Settings, call: Settings): Loop {
+function startLoop(run: DurableRun, { name, key, varies }: DurableOptions, settings: Settings, call: Settings): Loop {
   const agent = name || call.id || "agent";
   const hasKey = key !== undefined;
   if (hasKey) {
@@ -172,10 +181,15 @@ function startLoop(run: DurableRun, { name, key }: DurableOptions, settings: Set
     if (own == null) throw invalid("key", `the key of agent ${quoted(agent)} has no value in this call`);
     return new Loop(run, agent, ["key", own], hasKey);
   }
-  const contexts = [...CONTEXTS.map((each) => get(settings, each)), get(call, "options")];
-  const data = contexts.map((each) => identifyData(run.state.scope, each));
-  const tools = Object.entries(settings.tools ?? {}).map(([name, each]): [string, unknown] => [name, each.execute]);
-  return new Loop(run, agent, [digestMessages(settings), data], hasKey, digestCaptured(run.state, tools));
+  const { state } = run;
+  const contexts = [...CONTEXTS, "options"].map((id) => {
+    const value = get(id === "options" ? call : settings, id);
+    return { id, names: [/^(experimental_|runtime)/.test(id) ? "context" : id], value };
+  });
+  const names = readVaries(varies, VARYING);
+  const inputs = state.readInputs(() => new LoopInputs(state, agent, names, contexts, settings.tools ?? {}));
+  const values = contexts.map((each) => ({ ...each, value: identifyData(state.scope, each.value) }));
+  return new Loop(run, agent, digestMessages(settings), hasKey, { inputs, values });
 }
 
 /** Returns the digests of the user's messages and of the assistant's texts, for a loop's identity. */

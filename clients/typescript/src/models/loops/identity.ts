@@ -4,6 +4,7 @@
  */
 
 import { isPlainObject } from "../../base/codec/json.js";
+import { listInside } from "../../base/inputs/walk.js";
 import { isRun } from "../../jobs/marks.js";
 
 export const DEPTH_MAX = 4;
@@ -15,6 +16,15 @@ const mayBeTimestamp = (number: number): boolean => number > 1.5e12 && number < 
 
 /** Returns the values that count for an object, given those that it has at present. */
 type Adjust = (data: object, depth: number, present: object | undefined) => unknown;
+
+/** Returns the result of `plainValues` without the fields at these paths. */
+export function omitPaths(values: unknown, paths: readonly string[]): unknown {
+  if (!paths.length || !isPlainObject(values)) return values;
+  const fields = Object.entries(values)
+    .map(([name, each]) => [name, paths.includes(name) ? undefined : omitPaths(each, listInside(paths, name))])
+    .filter(([, each]) => each !== undefined);
+  return fields.length ? Object.fromEntries(fields) : undefined;
+}
 
 /** Returns the names, numbers and IDs in `data`. Omits clocks, and the changing state of clients and fakes. */
 export function plainValues(data: unknown, depth = DEPTH_MAX, adjust?: Adjust): unknown {

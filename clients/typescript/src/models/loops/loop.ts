@@ -11,6 +11,8 @@
 import { digest, identify, runKey } from "../../base/codec/keys.js";
 import { describeCall, quoted } from "../../base/descriptions.js";
 import { CallKind } from "../../base/generated/tenure/v1/job_pb.js";
+import { Inputs, type Root } from "../../base/inputs/inputs.js";
+import { get } from "../../base/properties.js";
 import type { DurableRun } from "../../durable/attachment.js";
 import { settleChanges } from "../../durable/call-changes.js";
 import type { Call } from "../../durable/calls.js";
@@ -21,23 +23,35 @@ import type { Scope } from "../../durable/state.js";
 import { performStep } from "../../durable/steps.js";
 import { currentRun } from "../../jobs/current.js";
 import { isRun, toolContexts } from "../../jobs/marks.js";
-import type { Captured } from "./captured.js";
+import { omitPaths } from "./identity.js";
+import type { LoopInputs } from "./loop-inputs.js";
 import { Numbering, type Seat } from "./numbering.js";
 import { NO_PROMPT, type Prompt } from "./prompts.js";
 import { noteFirstValues } from "./shared-data.js";
 import { findStop, keepsError, performTool, type ToolCall } from "./tools.js";
+import { Variants } from "./variants.js";
 
 /** The loops directly inside each call, by their identities. */
 const numberings = new WeakMap<Scope, Map<string, Numbering>>();
+/** The variants of the loops directly inside each call, by their identities without a context. */
+const variants = new WeakMap<Scope, Map<string, Variants>>();
 const HOLD = { policy: { repeat: false }, arguments: "", keyDefinition: "" };
 
 /** The stored form of a turn. */
 type RecordedTurn<T> = [branch: string, response: T];
 
+/** What a loop without a key has besides its messages. */
+interface Given {
+  readonly inputs: LoopInputs;
+  /** The plain values of each context, which are part of its identity. */
+  readonly values: Root[];
+}
+
 export class Loop {
   readonly #scope: Scope;
   readonly #firstValues: FirstValues;
-  readonly #numbering: Numbering;
+  readonly #identity: string;
+  #numbering: Numbering;
   #takingSeat: Promise<Seat> | undefined;
   #seat: Seat | undefined;
   readonly #failedTries: Entry[] = [];
@@ -53,22 +67,53 @@ export class Loop {
   constructor(
     private readonly run: DurableRun,
     private readonly agent: string,
-    subject: unknown,
+    private readonly subject: unknown,
     private readonly hasKey: boolean,
-    private readonly captured: Captured = {},
+    private readonly given?: Given,
   ) {
     this.#scope = run.state.scope;
     this.#firstValues = this.#scope.loop?.firstValues ?? new WeakMap();
     run.state.handOver.isExpected = true;
 
-    // The loops of one identity inside one call share a `Numbering`, which gives each its seat.
-    const own = identify(subject, `change the key of agent ${quoted(agent)}`, "key");
-    const identity = digest([agent, own, this.#scope.inside.at(-1) ?? ""]);
+    this.#identity = this.#identify(given?.inputs.varies);
+    this.#numbering = this.#findNumbering(this.#identity);
+  }
+
+  /** Returns the loop's identity, without the fields of its contexts that `varies` names. */
+  #identify(varies: readonly string[] = []): string {
+    const values = this.given?.values.map(({ names: [name = ""], value }) =>
+      get(omitPaths({ [name]: value }, varies), name),
+    );
+    const own = identify(
+      values ? [this.subject, values] : this.subject,
+      `change the key of agent ${quoted(this.agent)}`,
+      "key",
+    );
+    return digest([this.agent, own, this.#scope.inside.at(-1) ?? ""]);
+  }
+
+  /** The loops of one identity inside one call share a `Numbering`, which gives each its seat. */
+  #findNumbering(identity: string): Numbering {
     const loops = numberings.get(this.#scope) ?? new Map<string, Numbering>();
     const isOnlyIdentity = () => loops.size === 1;
-    this.#numbering = loops.get(identity) ?? new Numbering(run.state, identity, agent, isOnlyIdentity);
-    loops.set(identity, this.#numbering);
-    numberings.set(this.#scope, loops);
+    const numbering = loops.get(identity) ?? new Numbering(this.run.state, identity, this.agent, isOnlyIdentity);
+    numberings.set(this.#scope, loops.set(identity, numbering));
+    return numbering;
+  }
+
+  async #takeSeat(systemPrompt: Prompt): Promise<Seat> {
+    // A key alone identifies the loop, so its prompt is not compared.
+    if (!this.given) return this.#numbering.take(this.hasKey ? NO_PROMPT : systemPrompt);
+    const { inputs, values } = this.given;
+    const group = digest([this.agent, this.subject, this.#scope.inside.at(-1) ?? ""]);
+    const groups = variants.get(this.#scope) ?? new Map<string, Variants>();
+    const related = groups.get(group) ?? new Variants(this.run.state, this.agent, group);
+    variants.set(this.#scope, groups.set(group, related));
+    await inputs.readBlobs();
+    const whole = inputs.varies.length ? this.#identify() : this.#identity;
+    const { identity, other } = await related.choose(this.#identity, whole, new Inputs(values, inputs.options));
+    this.#numbering = this.#findNumbering(identity);
+    return this.#numbering.take(systemPrompt, inputs, other);
   }
 
   get hasStarted(): boolean {
@@ -93,6 +138,7 @@ export class Loop {
   fail(failure?: { error: unknown }): void {
     const { state } = this.run;
     if (this.#seat && this.#holdsSeat) this.#seat.isTaken = false;
+    if (this.#seat && !this.#seat.isTaken) this.#seat.afterFailure = this.given?.inputs.writeAgain();
     this.#holdsSeat = false;
     if (!failure) return;
     // Under the seat's key, so that `turn` drops this rejection if the loop is tried again.
@@ -188,8 +234,7 @@ export class Loop {
   async #enter<T>(kind: "step" | "effect", systemPrompt: Prompt, work: (seat: Seat) => Promise<T>): Promise<T> {
     const { state } = this.run;
     const inLoop = async (): Promise<T> => {
-      // A key alone identifies the loop, so its prompt is not compared.
-      this.#takingSeat ??= this.#numbering.take(this.hasKey ? NO_PROMPT : systemPrompt, this.captured);
+      this.#takingSeat ??= this.#takeSeat(systemPrompt);
       const seat = await this.#takingSeat;
       this.#seat = seat;
       this.#holdsSeat = true;

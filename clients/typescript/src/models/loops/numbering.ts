@@ -5,7 +5,8 @@
  *   * Loops with one identity are numbered. A loop that fails frees its number, so trying it again replays it.
  *   * A loop continues a recorded one whose prompt has the same input (prompts.ts).
  *   * It never continues one for other times than the current ones (times.ts), or whose tools had captured other data
- *     (captured.ts), unless a person has confirmed that.
+ *     (loop-inputs.ts), unless a person has confirmed that.
+ *   * It prefers one with the same inputs. With any other, it is held before its first turn.
  *   * A loop with other input continues only the sole loop of its caller, and only while that is unfinished.
  *   * Any other loop is new, and *replaces* a recorded one. decisions.ts keeps it from repeating that loop's effects. If a
  *     person settles such a hold as the same work, the replacement is withdrawn, and the recorded loop continues.
@@ -20,14 +21,14 @@ import { setTimeout as delay } from "node:timers/promises";
 import { invalid } from "../../base/arguments.js";
 import { now } from "../../base/clock.js";
 import { callId, digest, runKey } from "../../base/codec/keys.js";
-import { readResult } from "../../base/codec/results.js";
-import { describeCall, quoted } from "../../base/descriptions.js";
+import { quoted } from "../../base/descriptions.js";
 import { CallNotice } from "../../base/generated/tenure/v1/job_pb.js";
+import { checkInputs } from "../../durable/holds.js";
 import { holdUnlessAccepted } from "../../durable/omitted-changes.js";
 import { TOGETHER_MS } from "../../durable/path.js";
 import type { RunState } from "../../durable/state.js";
-import { loadStep, performStep } from "../../durable/steps.js";
-import { type Captured, isSameCaptured } from "./captured.js";
+import type { LoopInputs, RecordedInputs } from "./loop-inputs.js";
+import { readNote, saveNote } from "./notes.js";
 import { digestForKey, digestForOlderKey, digestParts, type Prompt, type PromptDigests } from "./prompts.js";
 import { listMoments, mayReplay, readTimes, type Times } from "./times.js";
 
@@ -37,11 +38,12 @@ type InputTimes = readonly [whole: Times, built: Times];
 /** What says which work a loop is for, besides the words of its prompt. */
 interface Work {
   readonly times: InputTimes;
-  readonly captured: Captured;
+  readonly inputs: LoopInputs | undefined;
 }
 
-/** Its `Work` is missing before release 0.10.0. */
-interface Input extends PromptDigests, Partial<Work> {
+interface Input extends PromptDigests, RecordedInputs {
+  /** Missing before release 0.10.0. */
+  readonly times?: InputTimes;
   /** The run that has stored it. */
   readonly token: number;
   readonly replaces?: number;
@@ -57,6 +59,8 @@ export interface Seat {
   isTaken?: boolean;
   isFinished?: boolean;
   isWithdrawn?: boolean;
+  /** The digests of the inputs with which a try of this attempt has left it. Another try may start with those. */
+  afterFailure?: string | undefined;
   /** The turns that the cluster could not store. The handler may try the loop again in this attempt. */
   readonly unstored: Map<string, unknown>;
 }
@@ -78,8 +82,11 @@ export class Numbering {
     private readonly isAlone: () => boolean,
   ) {}
 
-  /** Takes the recorded seat that a loop continues, or a new one. Adds a notice if the prompt has changed. */
-  async take(prompt: Prompt, captured: Captured): Promise<Seat> {
+  /**
+   * Takes the recorded seat that a loop continues, or a new one. Adds a notice if the prompt has changed.
+   * `otherValues` names the fields that may have given the loop a new identity.
+   */
+  async take(prompt: Prompt, inputs?: LoopInputs, otherValues: string[] = []): Promise<Seat> {
     this.#loaded ??= this.#loadSeats();
     await this.#loaded;
 
@@ -89,18 +96,31 @@ export class Numbering {
     const ownPrompt = hasOlderKey ? older : digestForKey(prompt);
     const digests = digestParts(prompt);
     const timesOf = (text: string) => readTimes(listMoments(text), now() - this.state.context.receivedAt);
-    const work: Work = { times: [timesOf(prompt.text), timesOf(prompt.built)], captured };
+    const work: Work = { times: [timesOf(prompt.text), timesOf(prompt.built)], inputs };
 
     const standsFor = await this.#matchPrompt(ownPrompt, digests, work);
-    const free = this.#listFree().filter((each) => each.prompt === standsFor && this.#fits(each, work));
-    // The digest omits dates, so prefer the seat that was recorded for the same ones.
-    const recorded = free.find((each) => each.input?.dates === digests.dates) ?? free[0];
+    const listOther = (seat?: Seat) => inputs?.listOther(seat?.input, seat?.afterFailure) ?? [];
+    const find = (): Seat | undefined => {
+      const free = this.#listFree().filter((each) => each.prompt === standsFor && this.#fits(each, work));
+      const equal = free.filter((each) => !listOther(each).length);
+      // The digest omits dates, so prefer the seat that was recorded for the same ones.
+      return equal.find((each) => each.input?.dates === digests.dates) ?? equal[0] ?? free[0];
+    };
+    // A concurrent loop that starts a little later may have exactly the recorded inputs.
+    if (listOther(find()).length) await delay(TOGETHER_MS);
+    const recorded = find();
     const seat = recorded ?? this.#addSeat(standsFor);
     seat.isTaken = true;
     if (!recorded) await this.#saveNew(seat, digests, work);
 
     const { key, input } = seat;
-    if (input?.replaces !== undefined) this.state.facts.replacedLoops.set(input.token, this.agent);
+    const { facts } = this.state;
+    const loop = { agent: this.agent, other: otherValues, varies: inputs?.varies ?? [] };
+    if (input?.replaces !== undefined) {
+      facts.replacedLoops.set(input.token, { ...loop, other: listOther(this.#seats[input.replaces]) });
+    }
+    if (inputs && !recorded && !facts.newLoop?.other.length) facts.newLoop = loop;
+    if (recorded && !this.#isConfirmed(seat)) await this.#holdForInputs(seat, listOther(seat), loop.varies);
     const hasOtherDates = input && input.dates !== digests.dates;
     const hasOtherInput = ownPrompt !== seat.prompt && !hasSameInput(seat, digests);
     if (hasOtherDates || hasOtherInput) {
@@ -117,10 +137,18 @@ export class Numbering {
   }
 
   /** Returns whether a seat is for the same work, or is confirmed. A time may differ if it was the current one in both. */
-  #fits(seat: Seat, { times: [whole, built], captured }: Work): boolean {
+  #fits(seat: Seat, { times: [whole, built], inputs }: Work): boolean {
     const recorded = seat.input?.times;
     const fitsTimes = !recorded || mayReplay(recorded[0], whole) || mayReplay(recorded[1], built);
-    return (fitsTimes && isSameCaptured(seat.input?.captured, captured)) || this.#isConfirmed(seat);
+    return (fitsTimes && !inputs?.isOtherWork(seat.input, seat.afterFailure)) || this.#isConfirmed(seat);
+  }
+
+  async #holdForInputs(seat: Seat, other: string[], varies: readonly string[]): Promise<void> {
+    const about = { key: runKey(this.state.context.message, `loop-${seat.key}`), name: this.agent, detail: "loop" };
+    await checkInputs(this.state, about, other, { varies, owner: "adapter" }).catch((error) => {
+      seat.isTaken = false; // Otherwise another try of the loop would record a new one.
+      throw error;
+    });
   }
 
   #holdForPrompt(seat: Seat): Promise<never> | undefined {
@@ -228,8 +256,15 @@ export class Numbering {
     const forOtherWork = this.#listFree().filter((each) => each.prompt === seat.prompt);
     const replaces = [...forOtherWork, ...this.#listUnclaimed()].find((each) => !replaced.has(each.number))?.number;
     const isConstantPrompt = !digests.built && !digests.dates && !work.times[1].moments?.length;
-    if (!isConstantPrompt || Object.keys(work.captured).length || replaces !== undefined) {
-      seat.input = { ...digests, ...work, token: Number(this.state.context.message.token), replaces };
+    const inputs = work.inputs?.write();
+    if (!isConstantPrompt || inputs || replaces !== undefined) {
+      seat.input = {
+        ...digests,
+        ...inputs,
+        times: work.times,
+        token: Number(this.state.context.message.token),
+        replaces,
+      };
       await this.#saveStep(stepNameOf(seat, "input"), seat.input);
     }
     // This step makes the seat exist for `#loadSeats`, so it is saved last.
@@ -256,19 +291,12 @@ export class Numbering {
     }
   }
 
-  async #readStep<T>(name: string | number): Promise<{ value?: T; savedMs: bigint }> {
-    const { result, savedMs = 0n } = await loadStep(this.state, this.#keyOf(name));
-    return { value: result && (readResult(result) as T), savedMs };
+  #readStep<T>(name: string | number): Promise<{ value?: T; savedMs: bigint }> {
+    return readNote<T>(this.state, `loop-${this.identity}-${name}`);
   }
 
   #saveStep(name: string | number, value: unknown): Promise<unknown> {
-    const description = describeCall(this.agent, undefined, "start");
-    const call = { name: this.agent, description, callee: { fn: Numbering }, work: () => value };
-    return performStep(this.state, call, this.#keyOf(name));
-  }
-
-  #keyOf(name: string | number): string {
-    return runKey(this.state.context.message, `loop-${this.identity}-${name}`);
+    return saveNote(this.state, this.agent, `loop-${this.identity}-${name}`, value);
   }
 }
 

@@ -5,6 +5,7 @@ import { checkTokens } from "../../base/amounts.js";
 import { checkChoice, checkOptions, wrongValue } from "../../base/arguments.js";
 import { type Duration, toMs } from "../../base/durations.js";
 import { InvalidArgument } from "../../base/errors.js";
+import { resource } from "../../base/inputs/marks.js";
 import { holdLimit } from "../../jobs/limits.js";
 import { currentMeteredRun, type MeteredRun } from "../current.js";
 import { ProviderError } from "../providers/body-errors.js";
@@ -62,7 +63,7 @@ export function meteredFetch(options: MeteredFetchOptions = {}): typeof fetch {
   const sender = new MeteredSender(toSettings(options));
   watchWebSockets();
   const metered: typeof fetch = (input, init) => sender.fetch(input, init);
-  return options.record ? withRecording(metered) : metered;
+  return resource(options.record ? withRecording(metered) : metered);
 }
 
 /** Checks the options, and fills in their defaults. */

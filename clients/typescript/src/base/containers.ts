@@ -2,10 +2,10 @@
 
 import { EventEmitter } from "node:events";
 import { isDate, isMap, isPromise, isProxy, isSet } from "node:util/types";
-import { isPlainObject, typeName } from "../../base/codec/json.js";
-import { isCredentialName } from "../../base/codec/secrets.js";
+import { isPlainObject, typeName } from "./codec/json.js";
+import { isCredentialName } from "./codec/secrets.js";
 
-export const CLIENT_CLASSES =
+const CLIENT_CLASSES =
   /(Client|Connection|Pool|Lock|Mutex|Semaphore|Logger|Tracer|Span(Impl)?|^Timeout|^AbortController)$/;
 const CLIENT_METHODS = ["connect", "acquire", "request", "fetch", "query", "doGenerate", "once", Symbol.asyncDispose];
 /** These names look like those of credentials, but hold a position in a list. */

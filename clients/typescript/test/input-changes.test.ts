@@ -1,13 +1,10 @@
-/** Public plain data that an effect changes in its `this` holds a replay that loses it. */
+/** Data that an effect changes in its `this` holds a replay that loses it. */
 
 import assert from "node:assert/strict";
 import { EventEmitter } from "node:events";
 import { test } from "node:test";
-import { setImmediate } from "node:timers/promises";
 import { silent } from "../src/base/log.js";
-import { digestField } from "../src/durable/changes/fields.js";
-import { SwitchedFields } from "../src/durable/changes/switched-fields.js";
-import type { Run } from "../src/index.js";
+import { data, type Run, resource } from "../src/index.js";
 import { runHandler } from "../src/integrations/testing/index.js";
 import { effect } from "./support/definitions.js";
 
@@ -20,7 +17,7 @@ class MailClient {
 
 class Line {
   count = 0;
-  created = new Date();
+  created = new Date(0);
   _tries = 0;
   receipt?: number;
 }
@@ -48,6 +45,10 @@ class Shop {
 
   fetch(): void {}
 }
+
+resource(MailClient);
+data(Line);
+data(Shop);
 
 type Change = (s: Shop) => unknown;
 const set =
@@ -77,16 +78,19 @@ const REPORTED: [string, Change][] = [
   ["line", (s) => s.line.count++],
   ["line", (s) => Object.assign(s.line, { receipt: 5 })],
   ["catalog", (s) => s.catalog.push(1)],
+  ["catalog", (s) => s.catalog.fill(0, 4_999)],
+  ["_seen", (s) => s._seen.push(1)],
+  ["line", (s) => s.line._tries++],
+  ["apiKey", set({ apiKey: "hunter2" })],
+  ["url", set({ url: "postgres://ann:hunter2@db" })],
+  ["book", (s) => Object.assign(s.book, { token: "hunter2" })],
+  ["headers", set({ headers: [["Authorization", "hunter2"]] })],
+  ["items", (s) => s.items.push(new MailClient())],
 ];
 const EXEMPT: Change[] = [
   set({ total: 0, items: ["tea"], day: new Date(0) }),
-  (s) => s._seen.push(s.line._tries++),
-  set({ apiKey: "hunter2", accessToken: "hunter2", url: "postgres://ann:hunter2@db" }),
-  (s) => Object.assign(s.book, { token: "hunter2", password: "hunter2" }),
-  set({ headers: [["Authorization", "hunter2"]] }),
   (s) => s.mail && s.mail.sent++,
-  set({ mail: undefined, empty: new EventEmitter() }),
-  (s) => s.items.push(new MailClient()),
+  set({ mail: undefined, empty: new MailClient() }),
 ];
 
 /** Returns the warnings of a handler whose first attempt fails, and then its ending. */
@@ -120,35 +124,28 @@ for (const [at, [field, change]] of REPORTED.entries()) {
       return pay(shop, change);
     });
     assert.match(reloaded, /\nsucceeded/);
-
-    const shop = new Shop();
-    const fields = new SwitchedFields(shop);
-    change(shop);
-    assert.doesNotMatch(lost + JSON.stringify(fields.find([])), /hunter/);
+    assert.doesNotMatch(lost, /hunter/);
   });
 }
 
-test("secrets, clients and private fields are exempt", async () => {
+test("resources and equal values are no change", async () => {
   for (const change of EXEMPT) assert.equal(await play(() => pay(new Shop(), change)), "\nsucceeded: ", `${change}`);
   const send = (client: MailClient) => Object.assign(client, { sent: 1, lastId: "a" });
   assert.doesNotMatch(await play(() => pay(new MailClient(), send)), /changed/);
 });
 
-test("a change of another task is not reported", async () => {
-  const warnings = await play(async () => {
+test("a change by another task during the call counts too", async () => {
+  const lost = await play(async () => {
     const shop = new Shop();
     const events = new EventEmitter();
-    const next = (name: string) => new Promise((resolve) => events.once(name, resolve));
-    const counting = next("start").then(() => events.emit("counted", shop.line.count++));
-    await pay(shop, async () => {
-      events.emit("start");
-      await next("counted");
-      await setImmediate().then(() => set({ total: 10 })(shop));
-    });
-    events.emit("start");
-    await counting;
+    events.once("start", () => shop.line.count++);
+    await pay(shop, () => events.emit("start"));
   });
-  assert.match(warnings, /has changed Shop.total, which/);
+  assert.match(lost, /has changed Shop.line, which/);
+});
+
+test("an unmarked object that the call leaves behind is a change", async () => {
+  assert.match(await play(() => pay(new Shop(), set({ empty: new EventEmitter() }))), /Shop.empty, which.*\nheld/s);
 });
 
 test("a change inside another effect counts for the enclosing one", async () => {
@@ -170,27 +167,12 @@ test("a change that has no space beside its result prevents a success", async ()
   assert.doesNotMatch(warnings, /\nsucceeded/);
 });
 
-test("the work for a large object is bounded", async () => {
-  let reads = 0;
-  const counted = (target: object) =>
-    Object.defineProperty(target, Symbol.iterator, {
-      value: function* () {
-        reads++;
-        yield* [];
-      },
-    });
-  const shop = Object.assign(new Shop(), { rows: Array.from({ length: 1_000 }, () => counted(new Set())) });
-  const change = async () => {
-    for (let turn = 0; turn < 200; turn++) await setImmediate();
-    shop.items.push("jam");
-  };
-  assert.match(await play(() => pay(shop, change)), /has changed Shop.items, which/);
-  assert.ok(reads > 0 && reads < 1_000, `${reads}`);
-});
-
-test("a flag is stored as earlier releases store it", () => {
-  const order = { paid: false, status: "open" };
-  const fields = new SwitchedFields(order);
-  Object.assign(order, { paid: true, status: "paid" });
-  assert.deepEqual(fields.find([]), { paid: digestField([false], [0]), status: digestField(["open"], [0]) });
+test("varies cures the hold for a change", async () => {
+  function work(this: Shop): void {
+    this.total = 10;
+  }
+  const ended = await play((run) =>
+    effect("pay", work, { varies: run.attempt > 1 ? "this.total" : [] }).call(new Shop()),
+  );
+  assert.match(ended, /pass \{ varies: \\"this.total\\" \}.*\nsucceeded/s);
 });

@@ -1,0 +1,80 @@
+/** The marks that say whether the instances of a class are compared when they are a call's inputs. */
+
+import { invalid, wrongValue } from "../arguments.js";
+import { isKnownClient } from "./known-clients.js";
+
+type Mark = "data" | "resource";
+
+/** Matches a class with #fields, also after a compiler has replaced them, and a class of the runtime. */
+const HIDDEN_STATE =
+  /\.#[\w$]+(?![\w$(])|\s#[\w$]+\s*=|_(?:classPrivateField|private|class_private_field_)[Gg]et|\[native code]/;
+/** The base classes whose content the walk reads, or that have none. */
+const TRANSPARENT = /^(Object|Array|Set|Map|Error|EventTarget)$/;
+
+/** The marks of prototypes, and of single objects. */
+const marks = new WeakMap<object, Mark>();
+const hiddenStates = new WeakMap<object, boolean>();
+
+/**
+ * Marks a class whose instances say which work a call is, such as an order. As inputs, they are compared whole.
+ *
+ * Call it with the class, or use it as a class decorator. It also covers subclasses. All own fields count, whatever
+ * their names. Nothing can read `#private` fields, so a class that has any needs a `toJSON` method that returns them.
+ */
+export function data<T extends object>(target: T, _context?: unknown): T {
+  const prototype = findPrototype(target);
+  if (!prototype) throw wrongValue("the argument of data", "a class", typeof target);
+  if (!canBeData(prototype)) {
+    const problem = `${prototype.constructor.name} has #private fields or native state, which nothing else can read`;
+    throw invalid("target", `${problem}. Give it a toJSON method that returns them`);
+  }
+  marks.set(prototype, "data");
+  return target;
+}
+
+/**
+ * Marks a class whose instances never say which work a call is, such as a client or a cache. They are never compared.
+ *
+ * Call it with the class, or use it as a class decorator. It also covers subclasses. It takes a single object or
+ * function too. The variables that a marked function captures are not compared.
+ */
+export function resource<T extends object>(target: T, _context?: unknown): T {
+  if (Object(target) !== target) throw wrongValue("the argument of resource", "a class or an object", typeof target);
+  marks.set(target, "resource");
+  marks.set(findPrototype(target) ?? target, "resource");
+  return target;
+}
+
+function findPrototype(target: unknown): object | undefined {
+  return typeof target === "function" ? target.prototype : undefined;
+}
+
+/** Returns the mark of an object, or else that of the nearest of its classes. */
+export function findMark(value: object): Mark | undefined {
+  for (let each: object | null = value; each; each = Object.getPrototypeOf(each)) {
+    const mark = marks.get(each);
+    if (mark) return mark;
+    if (each !== value && isKnownClient(value, each.constructor?.name)) return "resource";
+  }
+  return value === globalThis.fetch ? "resource" : undefined;
+}
+
+export const isResource = (value: unknown): boolean =>
+  Object(value) === value && findMark(value as object) === "resource";
+
+/** Returns whether the walk can read all the state of the instances with this prototype. */
+export function canBeData(prototype: object): boolean {
+  return !hasHiddenState(prototype) || "toJSON" in prototype;
+}
+
+export function hasHiddenState(prototype: object | null): boolean {
+  if (!prototype) return false;
+  let isHidden = hiddenStates.get(prototype);
+  if (isHidden === undefined) {
+    const own = prototype.constructor;
+    isHidden = !TRANSPARENT.test(own?.name) && HIDDEN_STATE.test(String(own));
+    isHidden ||= hasHiddenState(Object.getPrototypeOf(prototype));
+    hiddenStates.set(prototype, isHidden);
+  }
+  return isHidden;
+}
