@@ -410,6 +410,19 @@ def test_field_of_a_dataclass_need_not_identify_a_call(style, remedy):
     assert (play(style, handler).state, sent) == ("held" if remedy == "none" else "succeeded", ["ann"])
 
 
+def test_other_arguments_identify_a_call_beside_a_marked_one(style):
+    sent = Log()
+    send = style.effect(lambda bank, person, text: sent.append((person.name, text)), name="send")
+    calls = [("ann", "hi"), ("ann", "bye"), ("bob", "hi")]
+
+    async def handler(run):
+        for name, text in calls:
+            await send(Bank(), Person(name), text)
+        fail_first(run)
+
+    assert (play(style, handler).state, sent) == ("succeeded", calls)
+
+
 def test_variable_that_holds_another_function_counts(style):
     def refund():
         pass

@@ -282,7 +282,7 @@ def test_pool_started_by_a_plain_effect_sends_once(status, state, monkeypatch):
     def post(number):
         httpx2.Client(transport=httpx2.MockTransport(handle)).post(URL, content=str(number)).raise_for_status()
 
-    @tenure.effect(one_write=True)
+    @tenure.effect(one_write=True, varies="second")
     def send(number):
         if has_returned.is_set():
             post(number)

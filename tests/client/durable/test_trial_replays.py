@@ -10,7 +10,7 @@ pytestmark = [pytest.mark.process, pytest.mark.parametrize("style", [Async(), Sy
 
 
 def define_handler(style, wordings, sent):
-    @style.step
+    @style.step(varies="wordings")
     def draft():
         text = next(wordings)
         return lambda: text
