@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from contextlib import suppress
 from enum import StrEnum
+from itertools import product
 from typing import Annotated
 
 import click
@@ -161,20 +162,26 @@ async def get(target: Target, key: Key) -> None:
 
 async def _expand(target: Target, key: str) -> str:
     """Return the whole key for a short one. Any other text is returned as it is."""
-    if start := short_keys.start_of(key):
-        is_hidden = start == short_keys.HIDDEN_START
-        # Few records are in doubt, so search those first.
-        for state in (dedup_pb2.RECORD_STATE_UNKNOWN, dedup_pb2.RECORD_STATE_UNSPECIFIED):
-            request = dedup_pb2.ListRecordsRequest(tenant=target.tenant, prefix="" if is_hidden else start, state=state)
-            async with target.channel() as channel:
-                pages = calls.fetch_pages(target, request, "records", channel)
-                found = [
-                    each.key async for page in pages for each in page if short_keys.matches(key, each.tenant, each.key)
-                ]
-            if len(found) > 1:
-                raise UsageError(f"{key} matches several records", todo="explain with -o wide prints the whole key")
-            if found:
-                return str(found[0])
+    start = short_keys.start_of(key)
+    if not start:
+        return key
+    # The sidecar finds a hidden key by itself, unless that is from a lower feature level and has no salt.
+    prefixes = (key, "") if start == short_keys.HIDDEN_START else (start,)
+    # Few records are in doubt, so search those first.
+    for state, prefix in product((dedup_pb2.RECORD_STATE_UNKNOWN, dedup_pb2.RECORD_STATE_UNSPECIFIED), prefixes):
+        request = dedup_pb2.ListRecordsRequest(tenant=target.tenant, prefix=prefix, state=state)
+        found = []
+        async with target.channel() as channel:
+            async for page in calls.fetch_pages(target, request, "records", channel):
+                for each in page:
+                    # A sidecar of 0.10.0 takes a hidden key for an ordinary prefix.
+                    is_found_by_sidecar = prefix == key and not each.key.startswith(key)
+                    if is_found_by_sidecar or short_keys.matches(key, each.tenant, each.key):
+                        found.append(each.key)
+        if len(found) > 1:
+            raise UsageError(f"{key} matches several records", todo="explain with -o wide prints the whole key")
+        if found:
+            return str(found[0])
     return key
 
 

@@ -31,6 +31,9 @@ class ServiceAttachments(Protocol):
 
     def find_payload(self, occurrence: ProgressKey) -> bytes | None: ...
 
+    def key_salt(self, tenant: str) -> str:
+        """Return the secret with which a tenant's keys are hidden."""
+
     def open_feed(self, session: str, push: Push, has_capacity: Callable[[], bool]) -> Feed: ...
 
     def is_lost_run(self, ended: Event) -> bool:

@@ -21,6 +21,7 @@ class Audit(MachineResource):
             name: check.text(getattr(request, name), name, field_bounds.KEY_BYTES_MAX)
             for name in ("object", "call", "person")
         }
+        caller.check_lookup(request.object)
         scope = ("changes", caller.tenant, str(since_ms), *wanted.values())
         page = Page(scope, request.page_size, request.page_token, r"\d{1,18}")
         visible_tenants = caller.tenants if caller.tenant else (FLEET, *caller.tenants)

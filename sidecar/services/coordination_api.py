@@ -56,6 +56,7 @@ class CoordinationApi:
             CatchUp(self._reads).wait,
             machine.session,
             rpcs_max=runtime.settings.rpcs_max,
+            key_salt=attached.key_salt,
         )
         self._streams = Streams(runtime, self.notices, self.admission, self.turns, attached)
         self.services: list[ServiceDescriptor] = []

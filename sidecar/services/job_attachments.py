@@ -38,6 +38,9 @@ class JobAttachments:
         row = self._machine.occurrence_at_hand(*occurrence)
         return None if row is None else row.payload
 
+    def key_salt(self, tenant: str) -> str:
+        return self._machine.key_salt(tenant)
+
     def open_feed(self, session: str, push: Push, has_capacity: Callable[[], bool]) -> RunFeed:
         return RunFeed(self._machine, self._views, session, push, has_capacity, self._deliver)
 

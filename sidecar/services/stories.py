@@ -102,7 +102,7 @@ class StoryReader:
         entries = list_progress(machine, row, views.now_ms())
         if not quotes_keys:  # The sentences name a call that has no name by its key.
             for entry in (*entries, *(each.stands_for for each in entries if each.HasField("stands_for"))):
-                entry.name = facts.function_of(entry) or hide_key(entry.key)
+                entry.name = facts.function_of(entry) or hide_key(entry.key, machine.key_salt(row.tenant))
         if entries:
             occurrence.progress.entries.extend(entries)
         for step in occurrence.steps:

@@ -2,6 +2,7 @@
 
 A short key is the start of the key, two dots, and a digest of the tenant and the whole key. It names no other record,
 even when it is pasted much later, or in another tenant. A hidden key has the same form, but keeps nothing of the key.
+Its digest has a secret salt, because a key can contain a digest of a password, which a viewer could otherwise guess.
 """
 
 from __future__ import annotations
@@ -24,17 +25,18 @@ def abbreviate(tenant: str, key: str) -> str:
     return min(key, f"{start[0]}..{digest[:DIGEST_LENGTH]}", key=len)
 
 
-def hide_key(key: str) -> str:
+def hide_key(key: str, salt: str) -> str:
     """Return a name for the key that spells nothing out. Operators can use it in place of the key."""
     import hashlib
 
     if start_of(key) == HIDDEN_START:
         return key
-    return f"{HIDDEN_START}..{hashlib.sha256(key.encode()).hexdigest()[:DIGEST_LENGTH]}"
+    return f"{HIDDEN_START}..{hashlib.sha256((salt + key).encode()).hexdigest()[:DIGEST_LENGTH]}"
 
 
 def matches(text: str, tenant: str, key: str) -> bool:
-    return text in (key, abbreviate(tenant, key), hide_key(key))
+    """Return whether a text names a key. Only a sidecar can match a hidden key that has a salt."""
+    return text in (key, abbreviate(tenant, key), hide_key(key, salt=""))
 
 
 def start_of(text: str) -> str:

@@ -19,6 +19,7 @@ from sidecar.core.kernel.results import Rejected
 from sidecar.services.calls.access.redaction import for_caller
 from sidecar.services.stories import StoryReader
 from sidecar.story import cautions
+from sidecar.text.short_keys import hide_key
 from tests.core.job_world import DAY_MS, EPOCH_MS, WHO
 from tests.core.jobs.test_repeats import AT_MOST_ONCE, History
 
@@ -80,7 +81,7 @@ class Life(History):
         runtime.proposer.cluster_now_ms = lambda: self.now_ms
         runtime.clock.wall_ms = lambda: EPOCH_MS + self.now_ms
         runtime.spans = None
-        return for_caller(StoryReader(runtime).tell(row), is_viewer=False)
+        return for_caller(StoryReader(runtime).tell(row), hide_key, is_viewer=False)
 
     def demands_confirmation(self, row):
         command = c.RetryOccurrence(tenant="t", job="j", due_ms=row.due_ms, sequence=row.sequence, **WHO)

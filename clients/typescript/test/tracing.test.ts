@@ -48,3 +48,13 @@ test("a call's span shows reuse and errors, but no arguments", async () => {
   assert.deepEqual([spans[1]?.status.code, spans[1]?.events[0]?.name], [SpanStatusCode.ERROR, "exception"]);
   assert.doesNotMatch(JSON.stringify(spans.map((span) => span.attributes)), /classified/);
 });
+
+test("an error in a span omits the key of a call", async () => {
+  const key = `report-1700000000000-${"0".repeat(24)}-login-5ec2e7`;
+  const login = step("login", () => Promise.reject(new Error(`${key} is in doubt`)));
+  exporter.reset();
+  await runHandler(() => login()).catch(() => {});
+  const spans = exporter.getFinishedSpans();
+  assert.equal(spans.filter((span) => span.status.message?.includes("-*** is in doubt")).length, 2);
+  assert.doesNotMatch(JSON.stringify(spans.map((span) => [span.status, span.events])), /5ec2e7/);
+});

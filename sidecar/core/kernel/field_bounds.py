@@ -85,16 +85,12 @@ HOLD_MAX_MS = 86_400_000
 SWITCH_EXPIRY_MIN_MS = 1_000
 SWITCH_EXPIRY_MAX_MS = 31 * 86_400_000
 TOKEN_EXPIRY_MAX_MS = 366 * 86_400_000
-
-
 RAISE_MIN_MS = 1_000
 RAISE_MAX_MS = 31 * 86_400_000
 TZDATA_BYTES_MAX = 64
+TRACEPARENT_BYTES = 55
 # The upper bound for counts, revisions and sequence numbers in a command.
 COUNT_MAX = 2**62
-
-
-TRACEPARENT_BYTES = 55
 
 
 class Bound(NamedTuple):

@@ -10,7 +10,7 @@ import re
 from typing import Any
 
 from msgspec.structs import replace
-from tenure._base.credentials import MASK, mask_error
+from tenure._base.credentials import CALL_KEY, MASK, mask_error
 
 from sidecar.core.extensions.notifications.notifications import Notification
 from sidecar.core.extensions.notifications.webhooks import TEXT_MAX
@@ -23,6 +23,7 @@ _HOSTS = re.compile(r"(?:(?:[\w.-]+|\[[\da-fA-F:.]+\])(?::\d{1,5})?(?:,|\Z))+")
 _OTHER_FORMS = [
     re.compile(pattern)
     for pattern in (
+        CALL_KEY.pattern,
         r"""(\burl: /)[^\s"')]+""",  # urllib3 states the path apart from the host
         r"""((?<![\w./-])(?:[\w-]+\.)+[a-z]{2,}(?::\d+)?/)[^\s"')]+""",  # a URL without a scheme
         r"""([?&][\w.%\[\]-]{1,64}=)[^\s&"')]+""",  # a query without its URL

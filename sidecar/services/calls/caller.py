@@ -22,6 +22,7 @@ from typing import Any, TypedDict, TypeVar
 import msgspec
 from google.protobuf.descriptor import Descriptor, MethodDescriptor
 from google.protobuf.message import Message
+from tenure._base.credentials import CALL_KEY
 from tenure.v1._call_classes import METHOD_CLASSES
 
 from sidecar.core.coordination.sessions import Session
@@ -37,6 +38,7 @@ from sidecar.services.calls.message_memory import MessageMemory
 from sidecar.services.calls.open_calls import OpenCalls
 from sidecar.services.calls.unicode import NameNormalizer, names_in
 from sidecar.services.calls.unknown_fields import ITEMS_MAX, reject_unknown_fields
+from sidecar.text.short_keys import hide_key
 
 log = logging.getLogger("tenure.audit")
 
@@ -103,6 +105,7 @@ class Caller(msgspec.Struct, frozen=True, kw_only=True):
     * ``tenants`` lists the tenants that the call may touch. If each item of the request names its own tenant, the list
       has one entry per item. If an empty tenant means "all", the list has every tenant that the caller may see.
     * ``needs`` is the required role. If ``everywhere`` is set, the caller needs that role in all tenants.
+    * ``key_salt`` returns the secret with which a tenant's keys are hidden.
     * ``session`` and ``sequence`` are set for stream operations, where they replace the session id and request id.
     * ``given_up`` means that the agent has cancelled the operation, and resends it only to have the sidecar undo it.
     """
@@ -113,6 +116,7 @@ class Caller(msgspec.Struct, frozen=True, kw_only=True):
     tenant: str
     tenants: tuple[str, ...]
     needs: Role
+    key_salt: Callable[[str], str]
     everywhere: bool = False
     session: str = ""
     sequence: int = 0
@@ -156,6 +160,15 @@ class Caller(msgspec.Struct, frozen=True, kw_only=True):
     def is_viewer(self) -> bool:
         """True if the caller is at most a viewer. Viewers see payloads, results and errors only in redacted form."""
         return self.peer.access.role <= Role.VIEWER
+
+    def hide_key(self, key: str, tenant: str = "") -> str:
+        """Return a key as viewers and logs show it. ``tenant`` defaults to that of the call."""
+        return hide_key(key, self.key_salt(tenant or self.tenant))
+
+    def check_lookup(self, key: str) -> None:
+        """Reject a viewer's search for the key of a step or an effect, which would confirm its guessed arguments."""
+        if CALL_KEY.search(key):
+            self.need(Role.AGENT, "to look up the key of a step or an effect")
 
     def author(self, about: str) -> Author:
         """Return the author of a change for the audit log, based on the caller's authenticated identity.
@@ -262,6 +275,7 @@ class Admission:
         find_session: Callable[[str], Session | None] = lambda _: None,
         *,
         rpcs_max: int,
+        key_salt: Callable[[str], str],
     ) -> None:
         """Set up admission. ``find_access`` returns the rights of the valid access token with a given hash, or None.
 
@@ -276,6 +290,7 @@ class Admission:
         self._tenants = tuple(tenants)
         self._normalizer = normalizer
         self._find_access = find_access
+        self._key_salt = key_salt
 
     def check(self, caller: Caller) -> None:
         """Raise ApiError if the caller may not make this call. Every call passes through this check."""
@@ -353,6 +368,7 @@ class Admission:
             tenant=tenant,
             tenants=tenants,
             needs=needs,
+            key_salt=self._key_salt,
             everywhere=needs_role_everywhere,
             session=session,
             sequence=sequence,

@@ -111,10 +111,11 @@ async def serve_unary(
             raise result
         # The holder of an approval link is an approver, whatever role the connection has.
         is_viewer = caller.is_viewer and operation.name != "OpenApprovalLink"
+        redact = partial(for_caller, result, caller.hide_key, is_viewer=is_viewer)
         if not operation.changes and is_slow_to_redact(result, is_viewer=is_viewer):
-            result = await run_in_thread(lane_of(request, caller), partial(for_caller, result, is_viewer=is_viewer))
+            result = await run_in_thread(lane_of(request, caller), redact)
         else:
-            result = for_caller(result, is_viewer=is_viewer)
+            result = redact()
         if send is not None:
             await send(result)
     except (asyncio.CancelledError, grpc.aio.BaseError):
@@ -342,7 +343,7 @@ class Writer:
         ``resume_revision``. gRPC delivers ``message`` before the error, so the client does not miss it.
         """
         self._admission.recheck(self._caller.peer)
-        message = for_caller(message, is_viewer=self._caller.is_viewer)
+        message = for_caller(message, self._caller.hide_key, is_viewer=self._caller.is_viewer)
         try:
             async with asyncio.timeout(WRITE_MAX_S) as self._limit:
                 await self._context.write(message)

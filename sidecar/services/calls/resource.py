@@ -8,8 +8,10 @@ from functools import partial
 from typing import Any, TypeVar
 
 from google.protobuf.message import Message
+from msgspec.structs import replace
 from tenure.v1 import lease_pb2
 
+from sidecar.core.coordination.commands import ResolveRecord
 from sidecar.core.coordination.sealed_records import Read
 from sidecar.core.kernel.commands import Command, RequestKey
 from sidecar.core.kernel.identity import Author
@@ -68,7 +70,10 @@ class Resource:
                 outcome = self._notices.ends.find_original_result(command) or outcome
             self.answer_with(caller, answer, build_response, outcome)
 
-        done = with_audit_log(by, command, on_outcome)
+        logged = by
+        if by is not None and isinstance(command, ResolveRecord):  # No erasure reaches a log.
+            logged = replace(by, object=caller.hide_key(by.object))
+        done = with_audit_log(logged, command, on_outcome)
         self._proposer.submit(command, done, timeout_ms=max(1, caller.timeout_ms), key=key, by=by)
 
     def answer_with(self, caller: Caller, answer: Answer, build_response: BuildResponse, outcome: Outcome) -> None:

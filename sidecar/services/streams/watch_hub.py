@@ -23,7 +23,6 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
-from itertools import product
 from typing import NamedTuple, Protocol
 
 import msgspec
@@ -35,7 +34,6 @@ from sidecar.proposer import Failed, Subscriber
 from sidecar.services.calls.stream_quotas import StreamQuota
 from sidecar.services.streams.pacing import WRITE_COST, Pace
 from sidecar.services.streams.readers import StreamReaders
-from sidecar.text.short_keys import hide_key
 
 
 class WatchFilter(msgspec.Struct, frozen=True, kw_only=True):
@@ -51,8 +49,9 @@ class WatchFilter(msgspec.Struct, frozen=True, kw_only=True):
             return False
         if self.kinds and event.kind not in self.kinds:
             return False
-        is_hidden = self.hides_keys and self.subject_prefix and event.kind in RECORD_KINDS
-        return (hide_key(event.subject) if is_hidden else event.subject).startswith(self.subject_prefix)
+        if self.hides_keys and self.subject_prefix and event.kind in RECORD_KINDS:
+            return False
+        return event.subject.startswith(self.subject_prefix)
 
 
 class Delivery(NamedTuple):
@@ -307,10 +306,9 @@ class WatchHub:
 
     def _find_idle(self, event: Event) -> list[_Watcher]:
         """Return the idle watchers that match an event."""
-        subjects = (event.subject, hide_key(event.subject)) if event.kind in RECORD_KINDS else (event.subject,)
         found: list[_Watcher] = []
-        for subject, length in product(subjects, self._prefix_lengths):
-            for wanted, watchers in self._idle.get(subject[:length], {}).items():
+        for length in self._prefix_lengths:
+            for wanted, watchers in self._idle.get(event.subject[:length], {}).items():
                 if wanted.matches(event):
                     found += watchers
         return found

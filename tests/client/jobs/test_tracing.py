@@ -148,3 +148,17 @@ def test_steps_and_effects_are_spans_without_arguments(exporter: InMemorySpanExp
     assert step.status.is_ok and effect.status.description == "NotDone: mailbox full"
     assert effect.events[0].attributes["exception.type"] == "NotDone"
     assert "classified" not in str([dict(each.attributes) for each in spans])
+
+
+def test_error_in_a_span_omits_the_key_of_a_call(exporter: InMemorySpanExporter) -> None:
+    key = f"report-1700000000000-{'0' * 24}-login-5ec2e7"
+
+    @tenure.step
+    def login() -> None:
+        raise ValueError(f"{key} is in doubt")
+
+    exporter.clear()
+    testing.run(lambda run: login())
+    step, run = exporter.get_finished_spans()
+    for span in (step, run):
+        assert "-*** is in doubt" in span.status.description and "5ec2e7" not in span.to_json()

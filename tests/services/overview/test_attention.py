@@ -7,6 +7,7 @@ from tenure.v1 import job_pb2, overview_pb2, switch_pb2
 
 from sidecar.services.calls.access.redaction import for_caller
 from sidecar.services.overview.attention import list_attention
+from sidecar.text.short_keys import hide_key
 from tests.services.api import DEADLINE_S
 from tests.services.cluster import Cluster
 from tests.services.overview.outage import fail_jobs, fail_triggers_then_succeed, hold, overview_with
@@ -28,7 +29,7 @@ async def test_holds_hide_no_failure_and_no_blocker(cluster: Cluster, monkeypatc
     groups = [(each.doubt.function, each.count, each.occurrences, bool(each.retry_state)) for each in now.groups]
     assert groups == [("send", 2, 4, False), ("book", 1, 1, False), ("", 2, 3, True), ("", 1, 0, False)]
     assert [each.example_error for each in now.groups] == ["timed out", "timed out", "no route", ""]
-    assert "timed out" not in for_caller(now, is_viewer=True).groups[0].example_error
+    assert "timed out" not in for_caller(now, hide_key, is_viewer=True).groups[0].example_error
     assert sum(sum(team.lately.held) for team in now.teams) == 4
     assert now.groups[0].example.recent_held == [False, True, True, True]
     assert "TriggerJob" not in {each.call for each in now.changes} and now.changes[0].objects == ["b", "a"]

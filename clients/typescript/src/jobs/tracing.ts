@@ -2,7 +2,7 @@
 
 import { describe } from "../base/descriptions.js";
 import { RunEnded } from "../base/errors.js";
-import { openTelemetry } from "../base/opentelemetry.js";
+import { openTelemetry, recordError } from "../base/opentelemetry.js";
 import { Retry } from "../base/outcomes.js";
 import type { Attempt } from "./attempt.js";
 
@@ -34,8 +34,7 @@ export function inSpan<T>(attempt: Attempt, work: () => Promise<T>): Promise<T> 
     } catch (error) {
       outcome = outcomeOf(attempt, error);
       if (outcome === "failed" || outcome === "retry") {
-        span.recordException(error instanceof Error ? error : describe(error));
-        span.setStatus({ code: api.SpanStatusCode.ERROR, message: describe(error) });
+        recordError(span, describe(error), error instanceof Error ? error.stack : "");
       }
       throw error;
     } finally {

@@ -16,7 +16,6 @@ from sidecar.core.kernel.commands import Command
 from sidecar.core.kernel.identity import Author
 from sidecar.core.kernel.results import Rejected
 from sidecar.proposer.outcomes import Failed, Outcome
-from sidecar.text.short_keys import hide_key
 
 log = logging.getLogger("tenure.audit")
 
@@ -47,10 +46,9 @@ def _describe_outcome(outcome: Outcome) -> str:
 
 
 def write_audit_line(by: Author, tenant: str, outcome: str, note: str = "", reason: str = "", detail: str = "") -> None:
-    about = hide_key(by.object) if by.call == "ResolveRecord" else by.object  # No erasure reaches a log.
     facts = {
         "identity": by.identity, "role": by.role.name.lower(), "address": by.address, "call": by.call, "tenant": tenant,
-        "object": about, "reason": reason, "outcome": outcome, "note": note,
+        "object": by.object, "reason": reason, "outcome": outcome, "note": note,
     }  # fmt: skip
     if detail:
         facts["detail"] = detail

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable
-from functools import cache
+from functools import cache, partial
 from typing import Any, TypeVar, cast
 
 from google.protobuf.descriptor import Descriptor, FieldDescriptor
@@ -22,10 +22,10 @@ from sidecar.core.kernel.events import RECORD_KINDS
 from sidecar.services.calls.access.secret_text import conceal, mark_stored, reveal
 from sidecar.services.calls.access.visibility import Visibility, text_fields, visibility_of
 from sidecar.text.redacted import HIDDEN, hide_url
-from sidecar.text.short_keys import hide_key
 
 M = TypeVar("M", bound=Message)
-Rewrite = Callable[[Message, FieldDescriptor, Any], Any]
+HideKey = Callable[[str, str], str]  # takes a key and its tenant, or "" for that of the call
+Rewrite = Callable[[Message, FieldDescriptor, Any, str], Any]  # takes a field's value and its tenant
 SLOW_BYTES = 50_000
 
 # Recent overviews as (original, is for a viewer, result). An overview is large and all open dashboards share it, so it
@@ -38,7 +38,7 @@ def is_slow_to_redact(message: Message, *, is_viewer: bool) -> bool:
     return (is_viewer or _has_sentences(message.DESCRIPTOR)) and message.ByteSize() > SLOW_BYTES
 
 
-def for_caller(message: M, *, is_viewer: bool) -> M:
+def for_caller(message: M, hide_key: HideKey, *, is_viewer: bool) -> M:
     """Return a response as the caller may read it. The original may be shared, so it stays unchanged."""
     if not is_viewer and not _has_sentences(message.DESCRIPTOR):
         return message
@@ -48,7 +48,7 @@ def for_caller(message: M, *, is_viewer: bool) -> M:
             return cast(M, result)
     copy = type(message)()
     copy.CopyFrom(message)
-    _rewrite(copy, _hide if is_viewer else _show)
+    _rewrite(copy, partial(_hide, hide_key) if is_viewer else _show, tenant="")
     if isinstance(message, overview_pb2.GetOverviewResponse):
         _overviews.append((message, is_viewer, copy))
     return copy
@@ -60,14 +60,15 @@ def _has_sentences(kind: Descriptor) -> bool:
     return any(visibility_of(field) is Visibility.SENTENCE for field in text_fields(kind))
 
 
-def _rewrite(message: Message, rewrite: Rewrite) -> None:
+def _rewrite(message: Message, rewrite: Rewrite, tenant: str) -> None:
     """Rewrite every text in a message and in its nested messages, in place."""
-    is_for_viewer = rewrite is _hide
+    is_for_viewer = rewrite is not _show
+    tenant = getattr(message, "tenant", "") or tenant
     for field, value in message.ListFields():
         if field.message_type is None:  # a scalar, or a list of them
             is_text = field.type in (field.TYPE_STRING, field.TYPE_BYTES)
             if is_text and visibility_of(field) is not Visibility.PUBLIC:
-                _rewrite_text_field(message, field, value, rewrite)
+                _rewrite_text_field(message, field, value, rewrite, tenant)
         elif field.message_type.GetOptions().map_entry:
             # A map is hidden as a whole or not at all.
             if is_for_viewer and visibility_of(field) is not Visibility.PUBLIC:
@@ -76,22 +77,22 @@ def _rewrite(message: Message, rewrite: Rewrite) -> None:
             # A nested message. Unless the caller is a viewer, only its sentences change.
             nested = value if field.is_repeated else (value,)
             for each in nested:
-                _rewrite(each, rewrite)
+                _rewrite(each, rewrite, tenant)
 
 
-def _rewrite_text_field(message: Message, field: FieldDescriptor, value: Any, rewrite: Rewrite) -> None:
+def _rewrite_text_field(message: Message, field: FieldDescriptor, value: Any, rewrite: Rewrite, tenant: str) -> None:
     if field.is_repeated:
-        value[:] = [rewrite(message, field, each) for each in value]
+        value[:] = [rewrite(message, field, each, tenant) for each in value]
     else:
-        setattr(message, field.name, rewrite(message, field, value))
+        setattr(message, field.name, rewrite(message, field, value, tenant))
 
 
-def _show(_: Message, field: FieldDescriptor, value: Any) -> Any:
+def _show(_: Message, field: FieldDescriptor, value: Any, _tenant: str) -> Any:
     """Return a field's value for a caller who may read secrets: complete, and without their marks."""
     return reveal(value) if visibility_of(field) is Visibility.SENTENCE else value
 
 
-def _hide(message: Message, field: FieldDescriptor, value: Any) -> Any:
+def _hide(hide_key: HideKey, message: Message, field: FieldDescriptor, value: Any, tenant: str) -> Any:
     """Return the part of a non-public field's value that a viewer may read."""
     if isinstance(message, approval_pb2.FieldChange) and _is_public_job_key(message.field):
         return value
@@ -101,7 +102,8 @@ def _hide(message: Message, field: FieldDescriptor, value: Any) -> Any:
     if visibility is Visibility.SENTENCE:
         return conceal(value)
     if visibility is Visibility.KEY:
-        return hide_key(value) if _is_users_key(message, field, value) else value
+        hidden = hide_key(value, tenant)
+        return hidden if _is_users_key(message, field, value, hidden) else value
     if visibility is Visibility.WEBHOOK:
         return hide_url(value)
     if visibility is Visibility.STORED_REASON:
@@ -112,13 +114,13 @@ def _hide(message: Message, field: FieldDescriptor, value: Any) -> Any:
     return HIDDEN.encode() if isinstance(value, bytes) else HIDDEN
 
 
-def _is_users_key(message: Message, field: FieldDescriptor, value: str) -> bool:
+def _is_users_key(message: Message, field: FieldDescriptor, value: str, hidden: str) -> bool:
     if isinstance(message, watch_pb2.Event):
         return int(message.kind) in RECORD_KINDS
     if isinstance(message, audit_pb2.Change):
         return message.call == "ResolveRecord"
     if isinstance(message, job_pb2.ProgressEntry) and field.name == "name":  # An effect without a name has its key.
-        return message.key in (value, hide_key(value))
+        return message.key in (value, hidden)
     # The client generates the key of a hold, whose end tells the CLI what it asks.
     return not (isinstance(message, dedup_pb2.Record) and field.name == "key" and message.placement.whole_path)
 

@@ -12,6 +12,7 @@ from sidecar.services.calls.access.secret_text import secret
 from sidecar.services.calls.access.visibility import CLASSIFIED, Visibility, text_fields, visibility_of
 from sidecar.services.registration import API
 from sidecar.text.redacted import HIDDEN, hide_url
+from sidecar.text.short_keys import hide_key
 
 METHODS = [
     method for file in API for service in file.DESCRIPTOR.services_by_name.values() for method in service.methods
@@ -33,19 +34,19 @@ def test_an_unclassified_field_is_hidden(monkeypatch: pytest.MonkeyPatch) -> Non
     monkeypatch.delitem(visibility.CLASSIFIED, "tenure.v1.JobSpec.owner")
     monkeypatch.delitem(visibility.CLASSIFIED, "tenure.v1.JobSpec.labels")
     spec = job_pb2.JobSpec(owner="hush", labels={"hush": "hush"})
-    assert for_caller(spec, is_viewer=True) == job_pb2.JobSpec(owner=HIDDEN)
+    assert for_caller(spec, hide_key, is_viewer=True) == job_pb2.JobSpec(owner=HIDDEN)
 
 
 @pytest.mark.parametrize("error", ["key 'hush' is wrong", "hush\nhush", r"\1 hush"])
 def test_a_secret_in_a_sentence_is_hidden_from_viewers_only(error: str) -> None:
     response = job_pb2.ExplainOccurrenceResponse(explanation=f"ended with {secret(error, 'an error')}; 'next' is due")
-    assert for_caller(response, is_viewer=True).explanation == "ended with an error; 'next' is due"
-    assert for_caller(response, is_viewer=False).explanation == f"ended with {error}; 'next' is due"
+    assert for_caller(response, hide_key, is_viewer=True).explanation == "ended with an error; 'next' is due"
+    assert for_caller(response, hide_key, is_viewer=False).explanation == f"ended with {error}; 'next' is due"
 
 
 def test_a_truncated_secret_stays_hidden() -> None:
     response = job_pb2.ExplainOccurrenceResponse(explanation=f"ended with {secret('hush' * 50)}"[:-100])
-    assert for_caller(response, is_viewer=True).explanation == f"ended with {HIDDEN}"
+    assert for_caller(response, hide_key, is_viewer=True).explanation == f"ended with {HIDDEN}"
 
 
 @pytest.mark.parametrize(
@@ -58,7 +59,7 @@ def test_a_truncated_secret_stays_hidden() -> None:
 )
 def test_reasons_that_older_releases_stored_are_redacted(prefix: str) -> None:
     for kind in (switch_pb2.Switch, job_pb2.Occurrence):
-        assert for_caller(kind(reason=f"{prefix}401: key\nhush"), is_viewer=True).reason == prefix + HIDDEN
+        assert for_caller(kind(reason=f"{prefix}401: key\nhush"), hide_key, is_viewer=True).reason == prefix + HIDDEN
 
 
 @pytest.mark.parametrize("rest", ["/hush", "?key=hush", "#hush", "/a@hush"])

@@ -8,6 +8,8 @@ import re
 from collections.abc import Iterator
 
 MASK = "***"
+# The key of a step or an effect. The first group ends its occurrence's key, and the rest can be a digest of a password.
+CALL_KEY = re.compile(r"(-\d+-[0-9a-f]{24}[-/])[\w/-]+")
 
 _WORD_BOUNDARY = re.compile(r"(?<=[a-z0-9])(?=[A-Z])|[\W_]+")
 _NAME = re.compile(

@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import functools
 import sys
+import traceback
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any
 
 from tenure._base import errors
+from tenure._base.credentials import CALL_KEY, MASK
 from tenure._jobs.active_run import ActiveRun
 from tenure._jobs.call_log import LogEntry
 from tenure._jobs.handler_errors import Retry
@@ -98,8 +100,7 @@ def in_span(view: RunView) -> Iterator[None]:
             # A deferral, a cancellation after an interrupt and ``sys.exit(0)`` do not mark the span as failed.
             is_error = isinstance(error, Exception) and outcome != "deferred"
             if is_error or outcome == "failed":
-                span.record_exception(error)
-                span.set_status(trace.Status(trace.StatusCode.ERROR, errors.format_error(error)))
+                _record_error(trace, span, errors.format_error(error), "".join(traceback.format_exception(error)))
             raise
         finally:
             span.set_attribute("tenure.outcome", outcome)
@@ -135,10 +136,14 @@ def _record_call_outcome(trace: Any, span: Any, entry: LogEntry) -> None:
     if call.HasField("cost"):
         _record_cost(span, call.cost.usd_micros, call.cost.tokens)
     if call.state == job_pb2.CALL_STATE_FAILED:
-        kind, _, text = call.error.partition(": ")
-        details = {"exception.type": kind, "exception.message": text, "exception.stacktrace": call.traceback}
-        span.add_event("exception", details)
-        span.set_status(trace.Status(trace.StatusCode.ERROR, call.error))
+        _record_error(trace, span, call.error, call.traceback)
+
+
+def _record_error(trace: Any, span: Any, error: str, stack: str) -> None:
+    error, stack = (CALL_KEY.sub(rf"\1{MASK}", each) for each in (error, stack))
+    kind, _, text = error.partition(": ")
+    span.add_event("exception", {"exception.type": kind, "exception.message": text, "exception.stacktrace": stack})
+    span.set_status(trace.Status(trace.StatusCode.ERROR, error))
 
 
 def _record_cost(span: Any, usd_micros: int, tokens: int) -> None:

@@ -773,6 +773,7 @@ class ListRecordsRequest(_message.Message):
     tenant: _builtins.str
     """Empty means all tenants that the caller may see."""
     prefix: _builtins.str
+    """A viewer cannot set it. A key in the form that viewers see, "hidden..DIGEST", selects the record that it stands for."""
     page_size: _builtins.int
     """At most 1,000; 0 means 100."""
     page_token: _builtins.str

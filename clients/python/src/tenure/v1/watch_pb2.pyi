@@ -203,7 +203,7 @@ class WatchRequest(_message.Message):
     from_revision: _builtins.int
     """The first revision to deliver. 0 delivers only new events."""
     subject_prefix: _builtins.str
-    """Deliver only events whose subject starts with this prefix."""
+    """Deliver only events whose subject starts with this prefix. For a viewer, no key of a record matches."""
     @_builtins.property
     def kinds(self) -> _containers.RepeatedScalarFieldContainer[Global___EventKind.ValueType]:
         """Deliver only events of these kinds. Empty means all kinds."""

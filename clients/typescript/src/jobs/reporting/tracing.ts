@@ -2,7 +2,7 @@
 
 import type { Amount } from "../../base/amounts.js";
 import { CallKind, CallState } from "../../base/generated/tenure/v1/job_pb.js";
-import { openTelemetry } from "../../base/opentelemetry.js";
+import { openTelemetry, recordError } from "../../base/opentelemetry.js";
 
 /** The part of a call's entry that its span shows. */
 interface TracedCall {
@@ -24,10 +24,7 @@ export function inCallSpan<T>(entry: TracedCall, work: () => Promise<T>): Promis
       if (cost.micros || cost.tokens) {
         span.setAttributes({ "tenure.cost.usd": cost.micros / 1e6, "tenure.cost.tokens": cost.tokens });
       }
-      if (state === CallState.FAILED) {
-        span.recordException({ name: failure.error.split(":")[0], message: failure.error, stack: failure.traceback });
-        span.setStatus({ code: api.SpanStatusCode.ERROR, message: failure.error });
-      }
+      if (state === CallState.FAILED) recordError(span, failure.error, failure.traceback);
       span.setAttribute("tenure.outcome", CallState[state].toLowerCase()).end();
     }),
   );

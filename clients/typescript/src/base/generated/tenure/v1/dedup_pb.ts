@@ -793,6 +793,8 @@ export type ListRecordsRequest = Message<"tenure.v1.ListRecordsRequest"> & {
   tenant: string;
 
   /**
+   * A viewer cannot set it. A key in the form that viewers see, "hidden..DIGEST", selects the record that it stands for.
+   *
    * @generated from field: string prefix = 2;
    */
   prefix: string;

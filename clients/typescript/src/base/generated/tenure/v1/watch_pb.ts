@@ -147,7 +147,7 @@ export type WatchRequest = Message<"tenure.v1.WatchRequest"> & {
   kinds: EventKind[];
 
   /**
-   * Deliver only events whose subject starts with this prefix.
+   * Deliver only events whose subject starts with this prefix. For a viewer, no key of a record matches.
    *
    * @generated from field: string subject_prefix = 4;
    */
