@@ -34,6 +34,9 @@ from sidecar.services.streams.watch_hub import WatchHub
 class Unattached:
     """The attachments of services that have no runs and no access tokens."""
 
+    def key_salt(self, tenant):
+        return ""
+
     def find_access(self, digest):
         return None
 
