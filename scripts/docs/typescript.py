@@ -27,7 +27,7 @@ This page has the options, values and errors that the [main API](typescript.md) 
 # The sections of the first page. An export that is not here goes to the low-level page.
 MAIN = {
     "Agents and runs": "Agent Run JobOptions Occurrence Lease",
-    "Steps and effects": "step KeyOptions effect EffectOptions",
+    "Steps and effects": "step KeyOptions effect EffectOptions data resource",
     "Models and tests": "meteredFetch patient ai.durable testing.runHandler testing.runLeader",
     "Errors to throw": "Retry NotNow Permanent NotDone",
     "Errors to catch": "TenureError ApprovalRejected RecordInProgress OccurrenceFailed ResultTimeout LeaseHeld",

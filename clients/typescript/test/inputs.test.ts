@@ -230,6 +230,30 @@ test("marked objects identify a call without a key", async () => {
   assert.deepEqual(sent, ["ann", "bob"]);
 });
 
+test("a marked plain object identifies no call", async () => {
+  let sent = 0;
+  const send = effect("send", (_via: object) => ++sent);
+  await runAgain(() => send(resource({ id: randomUUID() })));
+  assert.equal(sent, 1);
+});
+
+test("an effect keeps its result if it makes an input unreadable", async () => {
+  const { proxy, revoke } = Proxy.revocable({ cents: 20 }, {});
+  const pay = effect(
+    "pay",
+    resource((_: { id: number; draft: object }) => revoke() ?? "paid"),
+    { key: "id" },
+  );
+  assert.equal((await play(() => pay({ id: 7, draft: proxy }))).result, "paid");
+});
+
+test("an approver is not shown what an effect has captured, nor a resource", async () => {
+  const secret = randomUUID();
+  const pay = effect("pay", (_: object) => secret, { approval: true, key: () => 7 });
+  const { approvalRequests } = await play(() => pay({ cents: 20, via: resource({ secret }) }));
+  assert.deepEqual(approvalRequests[0]?.[1], { cents: 20, via: null });
+});
+
 test("a function counts by what it had captured when it was wrapped", async () => {
   const log: string[] = [];
   const chargeFor = (customer: string, varies: string[] = []) => effect("charge", () => log.push(customer), { varies });

@@ -14,6 +14,7 @@ import { quoted, shorten } from "../base/descriptions.js";
 import { ApprovalRejected, RunEnded } from "../base/errors.js";
 import type { ActionDecision } from "../base/generated/tenure/v1/job_pb.js";
 import { identifyData } from "../base/inputs/inputs.js";
+import { isResource } from "../base/inputs/marks.js";
 import { publicData } from "../base/inputs/older-digests.js";
 import { Part, Walk } from "../base/inputs/walk.js";
 import { WAITING } from "../base/suspensions.js";
@@ -236,6 +237,7 @@ function mask(value: unknown, name?: string): unknown {
 
 /** Converts the data that JSON lacks, without shortening or masking any part of it. */
 function asJson(value: unknown): unknown {
+  if (isResource(value)) return null;
   if (value instanceof Part) {
     const { fields, items } = value.content;
     return fields ? Object.fromEntries(fields) : (items ?? asJson(value.value));

@@ -11,7 +11,7 @@ import { invalid, wrongValue } from "../arguments.js";
 import { typeName } from "../codec/json.js";
 import { callId, checkIdentity, shortHash } from "../codec/keys.js";
 import { canBeData } from "./marks.js";
-import { listInside, type Part, type Reading, readBlobs, SKIPPED, Unsupported, Walk } from "./walk.js";
+import { listInside, Part, type Reading, readBlobs, SKIPPED, Unsupported, Walk } from "./walk.js";
 
 export const ID_DIGITS = 6;
 export const VALUE_DIGITS = 8;
@@ -21,6 +21,8 @@ const ITEMS_MAX = 64;
 const FIELD_NAME = /^[#$A-Za-z_][\w$-]{0,39}$/;
 /** The Python client has another marker, because its digests differ. */
 const MARKER = callId("inputs 2 typescript").slice(0, ID_DIGITS);
+
+const UNREADABLE = new Part("unreadable");
 
 export interface Root {
   /** Unlike the name of a parameter, no minifier changes it. */
@@ -80,7 +82,7 @@ export class Inputs {
   }
 
   get isPartial(): boolean {
-    return this.#walk.isPartial;
+    return this.#walk.isPartial || this.#roots.some(({ part }) => part === UNREADABLE);
   }
 
   /** The digest of all the roots. */
@@ -152,6 +154,7 @@ export class Inputs {
       // The name of a tool's function says nothing about the work.
       return this.#walk.read(value, inside, isOptional && typeof value === "function" ? value.name : "");
     } catch (error) {
+      if (this.options.isLenient) return UNREADABLE;
       const { route } = this.#walk;
       const fields = route.slice(
         0,
@@ -233,9 +236,12 @@ function explain(error: unknown, name: string): string {
 /** Returns what stands for inputs in a key: plain data itself, or else the digest of its copy. */
 export function identifyData(value: unknown, reading?: Reading): unknown {
   try {
-    checkIdentity(value, "");
+    checkIdentity(value, "mark it with data() or resource()", "arguments");
     return value;
-  } catch {
-    return { $inputs: shortHash(new Walk(reading).read(value).text) };
+  } catch (error) {
+    const walk = new Walk({ ...reading, isLenient: true });
+    const { text } = walk.read(value);
+    if (walk.isPartial && !reading?.isLenient) throw error;
+    return { $inputs: shortHash(text) };
   }
 }

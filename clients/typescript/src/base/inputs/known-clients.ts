@@ -49,5 +49,8 @@ for (const entry of Object.values(KNOWN_CLIENTS).flat()) {
 
 /** Returns whether a value is a known client. `className` is that of its class, or of a base class. */
 export function isKnownClient(value: object, className: string): boolean {
-  return methodsByClass.get(className)?.some((path) => typeof get(value, ...path) === "function") ?? false;
+  // A strict proxy around settings throws for an unknown name. A mock's proxy has its names only when they are read.
+  const mayHave = ([name = ""]: string[]) => typeof value === "function" || name in value;
+  const hasMethod = (path: string[]) => mayHave(path) && typeof get(value, ...path) === "function";
+  return methodsByClass.get(className)?.some(hasMethod) ?? false;
 }

@@ -11,7 +11,7 @@ import { TenureError } from "../../base/errors.js";
 import { Callable } from "../../base/inputs/callables.js";
 import { wrappers } from "../../base/inputs/closures.js";
 import { identifyData, readVaries } from "../../base/inputs/inputs.js";
-import { resource } from "../../base/inputs/marks.js";
+import { isResource, resource } from "../../base/inputs/marks.js";
 import { OlderMethod } from "../../base/inputs/older-digests.js";
 import { warnOnce } from "../../base/log.js";
 import { activeRuns, currentRun } from "../../jobs/current.js";
@@ -31,6 +31,8 @@ import { performNumberedStep } from "../steps.js";
 const FIXED_PARAMETERS = /^[\w\s$]*(\([\w\s$,:{}[\]]*\)|=>)/;
 /** Stands for a run or a signal among a call's arguments, because those are new in every attempt. */
 const RUN = { $name: "Run" };
+/** Stands for a marked plain object, which would otherwise pass for data. */
+const RESOURCE = { $name: "resource" };
 
 /** Matches a stack in which Node evaluates a module. The variables of that module outlast the run. */
 const LOADING = /^\s+at (?:Module\._compile|ModuleJob(?:Sync)?\.run(?:Sync)?) /m;
@@ -341,6 +343,7 @@ function readArguments(args: unknown[], secretPositions: Set<number>) {
 /** Returns the value that stands for an argument in the identity of a call. */
 function standIn(argument: unknown): unknown {
   if (isRun(argument) || argument instanceof AbortSignal) return RUN;
+  if (isPlainObject(argument) && isResource(argument)) return RESOURCE;
   return toolContexts.has(argument as object) ? { $loop: toolContexts.get(argument as object) } : argument;
 }
 
