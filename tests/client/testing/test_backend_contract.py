@@ -64,7 +64,7 @@ async def sent(client, name):
     """Serve a job that sends its payload after an approval."""
     texts = []
 
-    @tenure.effect(approval=True)
+    @tenure.effect(approval=True, varies="texts")
     async def send(text):
         texts.append(text)
 

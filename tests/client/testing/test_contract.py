@@ -282,7 +282,7 @@ async def test_invalid_arguments_are_rejected(client: tenure.Client, name: str) 
         ("VALUE_OUT_OF_RANGE", lambda: client.acquire(f"{name}/b", priority=101)),
         ("VALUE_OUT_OF_RANGE", lambda: client.check(name, 0)),
         ("FIELD_TOO_LARGE", lambda: client.acquire(name, metadata="x" * 1_025)),
-        ("FIELD_TOO_LARGE", lambda: client.begin(name, fingerprint=bytes(65))),
+        ("FIELD_TOO_LARGE", lambda: client.begin(name, fingerprint=bytes(257))),
         ("KEY_INVALID", lambda: client.begin(" ")),
         ("KEY_INVALID", lambda: client.begin("x" * 513)),
         ("FIELD_REQUIRED", lambda: client.set_switch("pause", "")),
@@ -548,8 +548,8 @@ async def test_a_retry_continues_the_same_occurrence(client: tenure.Client, name
 
     async def handler(run: tenure.Run) -> None:
         inputs.append((run.idempotency_key, run.json(), run.last_checkpoint or b""))
-        await tenure.step(call, name="draft")("model")
-        await tenure.effect(call, name="email")("ann")
+        await tenure.step(call, name="draft", varies="calls")("model")
+        await tenure.effect(call, name="email", varies="calls")("ann")
         await run.checkpoint("sent")
         if run.attempt < 6:
             raise ValueError("no")
@@ -638,6 +638,7 @@ async def test_step_runs_once_across_attempts(client: tenure.Client, name: str) 
     assert answers == [[("sales", SOON), ("costs", SOON), ("sales", SOON)]] * 2
 
 
+@tenure.resource
 class Newsletter:
     """Emails two customers. The first email to Ann times out."""
 

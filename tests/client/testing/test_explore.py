@@ -157,7 +157,7 @@ def test_varying_effect_text_is_not_a_duplicate(outbox: list[Any], model: str) -
 @pytest.mark.gate
 def test_nondeterministic_recipients_are_tolerated(outbox: list[Any]) -> None:
     chance = random.Random(2)
-    choose = tenure.step(lambda: chance.sample(CUSTOMERS, chance.randint(1, 3)), name="choose")
+    choose = tenure.step(lambda: chance.sample(CUSTOMERS, chance.randint(1, 3)), name="choose", varies="chance")
     send = email(lambda to: outbox.append((to, chance.random())))
 
     def handler(run: tenure.SyncRun) -> None:
@@ -447,7 +447,7 @@ def test_failed_assertion_leaves_no_active_run(outbox: list[Any]) -> None:
 def test_hand_over_finds_a_rolled_back_effect(is_async: bool) -> None:
     bookings: list[int] = []
 
-    @tenure.effect(key="invoice")
+    @tenure.effect(key="invoice", varies="write")
     def book(write: Any, invoice: int) -> None:
         write(invoice)
 

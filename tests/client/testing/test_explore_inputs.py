@@ -2,15 +2,19 @@
 
 from __future__ import annotations
 
+import ast
 import asyncio
 import functools
 import itertools
 import os
+import re
 import socket
 import tempfile
 import time
 import uuid
 from collections.abc import Callable
+from contextlib import suppress
+from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
@@ -18,6 +22,9 @@ from unittest.mock import Mock
 
 import pytest
 import tenure
+from tenure._base.runtime.drivers import IN_THREAD, run_blocking
+from tenure._models.loops.loop import Framework, Loop
+from tenure._models.loops.tools import Kind, read_varies
 from tenure.testing import Exploration, explore
 
 pytestmark = pytest.mark.gate
@@ -40,6 +47,17 @@ def assert_clean(result: Exploration) -> None:
     assert result and "varies" not in str(result), result
 
 
+def follow_advice(play: Callable[..., Exploration], expected: str) -> Exploration:
+    """Check that the only advice has the ``expected`` options, and that those are enough. Return the first result."""
+    result = play()
+    assert set(re.findall(r"If that is harmless, pass (.*?) to (?:its decorator|the adapter)", str(result))) == {
+        expected
+    }, result
+    assert_clean(play(**{name: ast.literal_eval(each) for name, each in re.findall(r'(\w+)=(\[.*?]|".*?")', expected)}))
+    return result
+
+
+@tenure.data
 class Mailer:
     def __init__(self) -> None:
         self.request = uuid.uuid4().hex
@@ -168,18 +186,102 @@ def test_input_that_varies_only_in_production_gets_a_note(value: str, key: str |
     assert_clean(crash(lambda run: send("ann", f"Here is some news: {store()}")))
 
 
-@pytest.mark.parametrize("kind", ["service", "twin", "lazy"])
-def test_only_a_service_may_differ_in_a_new_process(kind: str) -> None:
-    send = tenure.effect(Mailer.send)
-    mailers = [Mailer() for _ in range(2 if kind == "twin" else 0)]
-    service = Mailer() if kind == "service" else None
-    create = functools.cache(Mailer)
-    result = crash(lambda run: send(service or (mailers[0] if mailers else create()), "ann", "", 0))
-    assert result
-    assert ('varies=["self.request", "self.sent"]' in str(result)) == (kind != "service"), result
+@pytest.mark.parametrize("is_lazy", [False, True])
+def test_counter_of_the_process_is_named(is_lazy: bool) -> None:
+    def play(**options: Any) -> Exploration:
+        send, create = tenure.effect(Mailer.send, **options), functools.cache(Mailer)
+        service = None if is_lazy else create()
+        return crash(lambda run: send(service or create(), "ann", "", 0))
+
+    follow_advice(play, 'varies=["self.request", "self.sent"]')
 
 
-def test_clocks_credentials_and_fakes_pass() -> None:
+@dataclass
+class Order:
+    customer: str
+    extra: dict[str, object] = field(default_factory=dict)
+
+    def ship(self) -> None:
+        OUTBOX.append(self.customer)
+
+
+def ship(order: Order) -> None:
+    order.ship()
+
+
+# Each has the name of a field, and a function that makes its value.
+CLOCKS: dict[str, tuple[str, Callable[[], object]]] = {
+    "seconds": ("at", lambda: time.time()),  # noqa: PLW0108  `explore` replaces that function
+    "milliseconds": ("at", lambda: int(time.time() * 1000)),
+    "datetime": ("at", lambda: datetime.now(UTC)),
+    "text": ("at", lambda: datetime.now(UTC).isoformat()),
+    "expiry": ("until", lambda: time.time() + 3_600),
+    "uptime": ("at", lambda: round(time.monotonic(), 6) + 1e-7),
+}
+CREDENTIALS: dict[str, tuple[str, Callable[[], object]]] = {
+    "name": ("_api_key", lambda: "fake"),
+    "header": ("headers", lambda: {"X-Api-Key": "fake"}),
+    "address": ("database", lambda: "postgres://shop:fake@db/shop"),
+}
+
+
+@pytest.mark.parametrize("key", [None, lambda order: order.customer], ids=["no key", "key"])
+@pytest.mark.parametrize(("function", "root"), [(ship, "order"), (Order.ship, "self")], ids=["argument", "self"])
+@pytest.mark.parametrize("make", [CLOCKS["datetime"][1], COUNTER.__next__], ids=["clock", "counter"])
+def test_changing_field_is_named(make: Any, function: Any, root: str, key: Any) -> None:
+    def play(**options: Any) -> Exploration:
+        send = tenure.effect(function, key=key, **options)
+        return crash(lambda run: [send(Order(to, {"stamp": make()})) for to in ("ann", "bob")])
+
+    assert follow_advice(play, f'varies="{root}.extra.stamp"').held == [function.__qualname__]
+
+
+@pytest.mark.parametrize("kind", [*CLOCKS, *CREDENTIALS])
+def test_clock_or_credential_of_the_process_gets_a_note(kind: str) -> None:
+    name, make = (CLOCKS | CREDENTIALS)[kind]
+    order = Order("ann", {name: make()})
+
+    def play(**options: Any) -> Exploration:
+        send = tenure.effect(Order.ship, **options)
+        return crash(lambda run: send(order))
+
+    result = follow_advice(play, f'varies="self.extra.{name}"')
+    assert result and ("from the clock" if kind in CLOCKS else "is a credential") in str(result)
+    assert "fake" not in str(result)
+
+
+def test_captured_credential_gets_a_note() -> None:
+    def play(token: str = "fake", **options: Any) -> Exploration:
+        send = tenure.effect(lambda to: OUTBOX.append([to, token]), name="send", **options)
+        return crash(lambda run: send("ann"))
+
+    assert follow_advice(play, 'varies="token"')
+
+
+def test_other_customer_in_a_field_is_not_called_harmless() -> None:
+    waiting, send = ["ann", "bob"], tenure.effect(ship)
+
+    def handler(run: tenure.SyncRun) -> None:
+        send(Order(waiting[0], {"at": time.time()}))
+        del waiting[0]
+
+    result = crash(handler, state=[waiting])
+    assert result.held == ["ship"] and "customer" not in result.problems[0].hint
+
+
+def test_constant_data_and_stored_clocks_pass() -> None:
+    catalog = [f"item{each}" for each in range(1_000)]
+    first, second, third = 1, 2, 3
+    add = lambda: first + second + third  # noqa: E731
+    constants = {"logo": b"png", "input_token": 7, "rate": 1 / 3, "since": datetime(2020, 1, 1, tzinfo=UTC)}
+    send = tenure.effect(lambda order: OUTBOX.append([catalog[0], add()]), name="send", key=lambda _: "only")
+    now = tenure.step(lambda: datetime.now(UTC), name="now")
+    seconds = tenure.step(CLOCKS["seconds"][1], name="seconds")
+    assert_clean(crash(lambda run: send(Order(run.key("ann"), {"at": [now(), seconds()], **constants}))))
+
+
+def test_clocks_and_credentials_are_named_but_no_fakes() -> None:
+    @tenure.data
     class Desk:
         def __init__(self, question: str) -> None:
             self.question = question
@@ -187,14 +289,102 @@ def test_clocks_credentials_and_fakes_pass() -> None:
             self.started = [time.time(), time.monotonic(), asyncio.get_running_loop().time()]
             self.api_key = uuid.uuid4().hex
 
-        @tenure.effect(key="to")
         async def send(self, to: str, at: datetime, key: str) -> None:
             await asyncio.sleep(1)
             self.outbox.append(to)
 
-    async def handler(run: tenure.Run) -> None:
-        desk = Desk(run.payload.decode())
-        for to in ("ann", "bob"):
-            await desk.send(to, datetime.now(UTC), run.key(to))
+    def play(**options: Any) -> Exploration:
+        send = tenure.effect(Desk.send, key="to", **options)
 
-    assert_clean(crash(handler, payload="Where is my parcel?", faults=["crash", "shutdown", "deferral"]))
+        async def handler(run: tenure.Run) -> None:
+            desk = Desk(run.payload.decode())
+            for to in ("ann", "bob"):
+                await send(desk, to, datetime.now(UTC), run.key(to))
+
+        return crash(handler, payload="Where is my parcel?", faults=["crash", "shutdown", "deferral"])
+
+    assert not follow_advice(play, 'varies=["at", "self.api_key", "self.started"]')
+
+
+# ---- agent loops -----------------------------------------------------------------------------------------------------
+
+
+@tenure.data
+class Session:
+    def __init__(self, customer: str, **fields: object) -> None:
+        self.customer = customer
+        vars(self).update(fields)
+
+
+def run_agent(deps: object, varies: Any, request: int = 0) -> None:
+    def send() -> None:
+        OUTBOX.append(request)
+
+    loop = Loop.start(Framework(), "desk", ["hello"], deps, state={"deps": deps}, varies=read_varies(varies))
+    assert loop is not None
+    run_blocking(loop.turn(IN_THREAD, str, "", built=""))
+    run_blocking(loop.tool(IN_THREAD, 0, "send", {}, Kind.EFFECT, send, str, function=send))
+
+
+@pytest.mark.parametrize("name", ["stamp", "_stamp"])
+@pytest.mark.parametrize("make", [CLOCKS["text"][1], COUNTER.__next__], ids=["clock", "counter"])
+def test_changing_dependency_is_named_for_the_adapter(make: Any, name: str) -> None:
+    def play(varies: Any = ()) -> Exploration:
+        return crash(lambda run: [run_agent(Session(to, **{name: make()}), varies) for to in ("ann", "bob")])
+
+    result = follow_advice(play, f'varies="deps.{name}"')
+    assert result.held == ["the agent 'desk'"] and "to the adapter" in result.problems[0].hint
+
+
+def test_adapter_gets_one_line_for_dependencies_and_tools() -> None:
+    deps = Session("ann", token="fake")
+
+    def play(varies: Any = ()) -> Exploration:
+        return crash(lambda run: run_agent(deps, varies, next(COUNTER)))
+
+    assert follow_advice(play, 'varies=["deps.token", "request"]').held == ["send"]
+
+
+# ---- undeclared objects ----------------------------------------------------------------------------------------------
+
+
+class Wallet:
+    """It has no mark."""
+
+
+@tenure.effect(key="to")
+def pay(to: str, wallet: Wallet) -> None:
+    OUTBOX.append(to)
+
+
+def pay_at_once(run: tenure.SyncRun) -> None:
+    pay("ann", Wallet())
+
+
+def hide_rejection(run: tenure.SyncRun) -> None:
+    with suppress(Exception):
+        pay_at_once(run)
+
+
+@pytest.mark.parametrize("handler", [pay_at_once, hide_rejection])
+def test_undeclared_object_fails_as_in_production(handler: Any) -> None:
+    OUTBOX.clear()
+    ended = tenure.testing.run(handler)
+    assert ended.state != "succeeded" and not OUTBOX
+    with pytest.raises(AssertionError, match="fails without any interruption") as raised:
+        crash(handler)
+    for text in (ended.error, str(raised.value)):
+        assert all(each in text for each in ("tenure.data(Wallet)", "tenure.resource(Wallet)", 'varies="wallet"'))
+
+
+def test_undeclared_object_of_a_fallback_is_reported() -> None:
+    def handler(run: tenure.SyncRun) -> None:
+        try:
+            send("ann", "")
+        except Exception:  # noqa: BLE001
+            pay_at_once(run)
+
+    post = Mock(return_value=None)
+    send = tenure.effect(lambda to, text: post(to), name="send", one_write=True)
+    result = explore(handler, effects={"email": post}, faults=["rejection"])
+    assert not result and "tenure.data(Wallet)" in str(result)

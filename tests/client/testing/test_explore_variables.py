@@ -147,7 +147,7 @@ def test_approval_alone_empties_the_handlers_variable() -> None:
         tenure.effect(lambda: ORDERS.append(basket), name="order", approval=True)()
 
     result = crash(handler)
-    assert_held(result, "basket")
+    assert_held(result, "basket.items")
     assert "crashes" not in str(result)
 
 
@@ -166,7 +166,7 @@ def test_tool_needs_the_dependencies_of_its_loop(is_dependency: bool) -> None:
     if is_dependency:
         assert_clean(crash(handler))
     else:
-        assert_held(crash(handler), "basket")
+        assert_held(crash(handler), "basket.items")
 
 
 def test_caches_logs_and_scripts_pass() -> None:

@@ -16,7 +16,7 @@ from typing import Any
 from tenure.testing._explore.references import References
 from tenure.testing._explore.result import Problem
 from tenure.testing._explore.scenario import Finding, Line, Plan, Scenario, WorldEvent
-from tenure.testing._explore.varying import OTHERWISE, Varying
+from tenure.testing._explore.varying import OTHERWISE, Varying, quote
 from tenure.testing._explore.world import MockCall
 
 FIELD_DEPTH_MAX = 4
@@ -322,8 +322,9 @@ class Checker:
 
 def _describe_varying(name: str, varying: Varying) -> Finding:
     function = varying.functions[name]
-    summary = f'"{name}" {"is held" if function.is_held else "runs again"} in a replay, as {function.explain()}.'
-    return Finding("held" if function.is_held else "twice", name, summary, hint=f"{function.advise()} {OTHERWISE}")
+    summary = f"{quote(name)} {'is held' if function.is_held else 'runs again'} in a replay, as {function.explain()}."
+    hint = f"{varying.advise(function)} {OTHERWISE}"
+    return Finding("held" if function.is_held else "twice", name, summary, hint=hint)
 
 
 def _rank_by_length(case: tuple[Scenario, Finding]) -> tuple[int, ...]:

@@ -28,7 +28,9 @@ from tenure._base.runtime.host_process import exits
 from tenure._base.runtime.host_process.waits import find_unread_error
 from tenure._base.runtime.spawned import SpawnTracker
 from tenure._durable.attachment import attach
+from tenure._durable.call_inputs import CallInputs
 from tenure._durable.calls import Call, current_call
+from tenure._durable.inputs import Sources
 from tenure._jobs.active_run import ActiveRun
 from tenure._jobs.handler_errors import Retry
 from tenure._jobs.leftovers import CUT_OFF, may_be_replayed
@@ -41,7 +43,7 @@ from tenure.testing._explore import wall_clock
 from tenure.testing._explore.connection import MemoryConnection
 from tenure.testing._explore.loop import SimulationLoop
 from tenure.testing._explore.scenario import Crash, EffectCall, Fault, Finding, Scenario, shorten
-from tenure.testing._explore.varying import DIFFERS, IS_LOST, SeenCall, Varying, read_identity
+from tenure.testing._explore.varying import DIFFERS, IS_LOST, SeenCall, Varying, list_fields, quote, read_identity
 from tenure.testing._fake.history import History
 from tenure.testing._fake.lifecycle import RETRYING, SUCCEEDED, TIMEOUT, Attempt, Report, decide_outcome
 from tenure.testing._fake.options import check_starting_deadline
@@ -310,6 +312,7 @@ class Occurrence:
         is_watching = state.changes.is_watching
         state.changes.is_watching = lambda value: self._scenario.world.is_durable(value) or is_watching(value)  # type: ignore[method-assign]
         state.calling = functools.partial(self._calling, state.calling, run.token)  # type: ignore[method-assign]
+        state.read_inputs = functools.partial(self._read_inputs, state.read_inputs, run.token)  # type: ignore[method-assign]
         state.decisions = verdicts = _Verdicts(state.decisions)
         verdicts.approves = self._is_approved
         self._reached = set()
@@ -319,6 +322,24 @@ class Occurrence:
         if call.key not in self._scenario.calls:
             self._scenario.calls[call.key] = SeenCall(call, token, read_identity(call, arguments))
         return calling(call, kind, arguments)
+
+    def _read_inputs(
+        self, read: Callable[..., CallInputs], token: int, call: Call, sources: Sources, *rest: Any, **options: Any
+    ) -> CallInputs:
+        """Report a rejection in full, because the handler may catch it. Treat a loop like a call without a key."""
+        try:
+            inputs = read(call, sources, *rest, **options)
+        except errors.UnsupportedType as error:
+            self._scenario.report(Finding("never", "", f"{error.message}."))
+            raise
+        if sources.decorator and not call.is_tool:
+            key = f"{self._history.run.idempotency_key} {call.name} {inputs.digests}"
+            self._reached.add(key)
+            if key not in self._scenario.calls:
+                call.inputs = inputs
+                self._scenario.calls[key] = SeenCall(call, token, list_fields(inputs.copy), is_loop=True)
+                self._scenario.note_result(key, b"")
+        return inputs
 
     def _excuse(self, call: Call, names: list[str], consequence: str) -> bool:
         """Report the inputs that ``varies=`` would have to name, and let the scenario continue."""
@@ -330,7 +351,7 @@ class Occurrence:
             self._job.varying.add(call, names, why, is_held=consequence != "rerun")
             if consequence == "loss" or call.name not in scenario.varying:
                 scenario.varying[call.name] = consequence
-                sentence = f'"{call.name}" is called again, and {names[0]} {why}. Only this test ignores that.'
+                sentence = f"{quote(call.name)} is called again, and {names[0]} {why}. Only this test ignores that."
                 scenario.add_sentence(sentence, essential=True)
         return True
 
@@ -352,7 +373,7 @@ class Occurrence:
         ]
         new = [each for each in scenario.calls.values() if each.token == token]
         for earlier, seen in itertools.product(unreached, new):
-            is_held = scenario.path_hold is not None and scenario.path_hold.effect == seen.call.name
+            is_held = scenario.path_hold is not None and (seen.is_loop or scenario.path_hold.effect == seen.call.name)
             if self._job.varying.compare(earlier, seen, is_held=is_held):
                 scenario.varying[seen.call.name] = "hold"
 
