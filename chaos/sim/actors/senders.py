@@ -149,8 +149,9 @@ class Sender(Client):
             raise TimeoutError if what % 2 else ConnectionResetError
 
 
+@tenure.resource
 class _Calls:
-    """The handler's step and effects. The public data of their ``self`` would be inputs, so it has none."""
+    """The handler's step and effects."""
 
     def __init__(self, sender: Sender, effects: EffectsChecker) -> None:
         self._sender = sender
