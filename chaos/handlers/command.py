@@ -152,7 +152,7 @@ def main(arguments: list[str]) -> int:
     )
     parser.add_argument("--caught", action="store_true", help="add polling, alerts, keyed steps and steps that catch")
     parser.add_argument(
-        "--inputs", action="store_true", help="add changing inputs, totals, caught timeouts and flagged fallbacks"
+        "--inputs", action="store_true", help="add changing inputs, idempotent calls, totals and caught timeouts"
     )
     parser.add_argument(
         "--client",

@@ -23,6 +23,9 @@ Kind = Literal[
     "instead",  # the call is part of the fallback for a timeout. Its answer is "except-ERROR" or "flag-ERROR"
     "lacked",  # the call has returned, and its customer's total lacks what its function adds
     "chose",  # by unrecorded data. Its answer is "yes" or "no", and a race that ends in time has "yes"
+    # An idempotent function has run for the amount in its value, or the handler has called it for that amount.
+    "refunded",
+    "requested",  # its answer is the amount in the result, "mismatch" or "unknown"
     # An agent. It has read its state, whose sorted form is the value, has finished a loop, or runs tools in threads.
     "read",
     "finished",

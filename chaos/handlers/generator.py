@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import itertools
 from random import Random
-from typing import NamedTuple, TypeVar, get_args
+from typing import Any, NamedTuple, TypeVar, get_args
 
 from msgspec.structs import replace
 
@@ -16,6 +16,7 @@ from chaos.handlers.trees import (
     Case,
     Client,
     Condition,
+    Data,
     Decorated,
     Each,
     Effect,
@@ -28,8 +29,10 @@ from chaos.handlers.trees import (
     Node,
     Poll,
     Race,
+    Refund,
     Retry,
     Return,
+    Shape,
     Step,
     Tool,
     Turn,
@@ -376,7 +379,7 @@ class _CaughtGenerator(_Generator):
 
 
 class _InputsGenerator(_Generator):
-    """Adds inputs that change between attempts, totals outside results, caught timeouts and flagged fallbacks."""
+    """Adds changing inputs, idempotent calls, totals outside results, caught timeouts and flagged fallbacks."""
 
     def __init__(self, random: Random) -> None:
         super().__init__(random)
@@ -389,7 +392,29 @@ class _InputsGenerator(_Generator):
         case = super().draw_case()
         endings = case.endings or (self._random.choice(get_args(Ending)),)
         case = replace(case, endings=endings, excuses_inputs=self._chance(30), evicts_held=self._chance(10))
-        return replace(case, body=(self._draw_billing(), *case.body)) if case.evicts_held and self._chance(30) else case
+        if case.evicts_held and self._chance(30):
+            case = replace(case, body=(self._draw_billing(), *case.body))
+        if self._chance(10):
+            case = replace(case, body=(*case.body, self._draw_changed_approval()))
+        refunds = tuple(self._draw_refund() for _ in range(self._random.choice((0, 0, 0, 0, 1, 2))))
+        return replace(case, body=self._add_shapes(case.body), refunds=refunds)
+
+    def _draw_changed_approval(self) -> Effect:
+        """Return an effect whose amount may change while the approver decides, which chance alone rarely builds."""
+        return Effect(self._next_label(), amounts=self._random.choice(AMOUNTS[1:]), is_method=self._chance(70))
+
+    def _draw_refund(self) -> Refund:
+        carrier = self._random.choice(get_args(Carrier)[1:])
+        return Refund(self._next_label(), carrier, self._random.choice(FLIPS), self._random.choice(get_args(Shape)))
+
+    def _add_shapes(self, part: Any) -> Any:
+        if isinstance(part, tuple):
+            return tuple(map(self._add_shapes, part))
+        if isinstance(part, Decorated):
+            return replace(part, shape=self._random.choice(get_args(Shape)))
+        if isinstance(part, Data):
+            return replace(part, **{name: self._add_shapes(getattr(part, name)) for name in part.__struct_fields__})
+        return part
 
     def _draw_billing(self) -> Nested:
         """Return an effect that is in doubt after a fallback inside it, which chance alone rarely builds."""
@@ -494,7 +519,8 @@ def _correct_input(node: Step | Effect) -> Step | Effect:
     else:
         is_taken = bool(node.amounts)
     if is_taken or not node.carrier:
-        return replace(node, carrier="", flips=(), tallies=False)
+        has_amounts = isinstance(node, Effect) and node.amounts
+        return replace(node, carrier="", flips=(), tallies=False, shape=node.shape if has_amounts else "")
     node = replace(node, tallies=node.tallies and node.carrier != "argument" and node.function != "sample")
     if isinstance(node, Step):
         return node
@@ -512,7 +538,7 @@ def _correct_agent(node: Agent, *, is_repeated: bool, needs_key: bool) -> Agent:
             faults = tuple(each for each in call.faults if each in STEP_FAULTS)
             step = Step(call.label, faults, call.victim, takes_value=True)
             if tool.is_decorated:
-                step = replace(step, carrier=call.carrier, flips=call.flips)
+                step = replace(step, carrier=call.carrier, flips=call.flips, shape=call.shape)
             return replace(tool, call=step)
         is_decorated = tool.is_decorated or needs_key
         if is_repeated or not is_decorated:

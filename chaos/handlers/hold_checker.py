@@ -60,6 +60,8 @@ class _Checker:
             return self._blame(
                 Verdict("wrong success" if self._has_succeeded else "violation", breach.reason), *breach.attempts
             )
+        if attempts := self._list_repeated_decisions():
+            return self._blame(Verdict("violation", ASKED_TWICE), attempts[0])
         verdict = self._judge_hold(self._holds[0]) if self._holds else self._judge_unaided()
         if verdict.is_finding and self._holds and self._rules.list_fallbacks():
             return Verdict("limit", "held after a flagged fallback that looked like the next item of a batch")
@@ -116,10 +118,15 @@ class _Checker:
         return any(seen[each.call, each.answer] > 1 for each in unkeyed if each.site.rstrip(ITEMS) not in tools)
 
     def _is_asked_twice(self) -> bool:
-        decided = [(each.call, each.answer) for each in self._select("approved", "denied")]
         accepted = self._select("accepted")
         pairs = ((first, second) for at, second in enumerate(accepted) for first in accepted[:at])
-        return len(set(decided)) < len(decided) or any(self._repeats(*each) for each in pairs)
+        return any(self._repeats(*each) for each in pairs)
+
+    def _list_repeated_decisions(self) -> list[int]:
+        """Return the attempts that have asked an approver again. A release cannot find every newer decision."""
+        decisions = self._select("approved", "denied")
+        subjects = [(each.call, each.answer) for each in decisions]
+        return [each.attempt for at, each in enumerate(decisions) if subjects[at] in subjects[:at]]
 
     def _find_hold_of_settled_tool(self) -> Event | None:
         """Return a hold for unknown changes that no lookup explains. Settling the tool has accepted their loss."""

@@ -22,6 +22,7 @@ from tenure._session.connection.connection import Connection
 from tenure.testing._explore.connection import MemoryConnection
 from tenure.testing._explore.loop import SimulationLoop
 from tenure.testing._explore.scenario import Crash
+from tenure.testing._fake.checks import Rejected
 from tenure.testing._fake.history import History, first_run
 from tenure.testing._fake.lifecycle import FAILED, SUCCEEDED, Report
 from tenure.testing._fake.store import Store
@@ -32,7 +33,7 @@ from chaos.handlers.events import Event, Kind
 from chaos.handlers.interpreter import TICK_S, Interpreter
 from chaos.handlers.on_call import UNEXPLAINED, Question, Status, attend
 from chaos.handlers.services import Process, Sequence, Services
-from chaos.handlers.trees import Case, Each, Race, Turn, walk
+from chaos.handlers.trees import REFUND_PREFIX, Case, Each, Race, Turn, walk
 
 # The quiet periods of a replay, which a handler waits out by polling. In a thread, that takes real time.
 QUIET_IN_LOOP_S = (0.1, 0.5)
@@ -97,7 +98,10 @@ class _Connection(MemoryConnection):
         pass_moment = self.process.check_alive if is_read else self.process.pass_moment
         with self.process.lock:
             pass_moment()
-            response = self._apply(kind.field, message)
+            try:
+                response = self._apply(kind.field, message)
+            except Rejected as rejected:
+                raise rejected.for_caller() from None
             if self.report is None:
                 pass_moment()
         value = response if accept is None else accept(self.session, response)
@@ -114,7 +118,8 @@ class _Connection(MemoryConnection):
             case "get_record":
                 return store.read_records(request)
             case "begin_record":
-                return store.begin(request, self._run.tenant, self.session.id, self._run)
+                run = None if request.key.startswith(REFUND_PREFIX) else self._run
+                return store.begin(request, self._run.tenant, self.session.id, run)
             case "save_step":
                 store.save_step(self._run, request)
             case "complete_record":

@@ -10,7 +10,6 @@ import asyncio
 import concurrent.futures
 import functools
 import inspect
-import threading
 import time
 from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import suppress
@@ -22,6 +21,8 @@ from tenure._base.runtime.drivers import run_blocking
 
 from chaos.handlers.agents import AgentRun, Body
 from chaos.handlers.events import DOUBTS, EXPECTED_ERRORS, Kind
+from chaos.handlers.inputs import Api, Customer, OpaqueApi, build_argument
+from chaos.handlers.refunds import refund
 from chaos.handlers.services import BatchFailed, Process, Rejection, describe_error, read_answer
 from chaos.handlers.trees import (
     APPROVAL_ABOVE,
@@ -58,9 +59,10 @@ THREAD_TICK_S = 0.0005
 RACE_TICK_S = 0.05
 TIMEOUT_S = 1.7 * RACE_TICK_S
 
-# The body and the lookup of the call that is being made. As arguments, they would tell identical steps apart.
+# The body, the lookup and the amount of the present call. As arguments, they would tell identical steps apart.
 _body: ContextVar[Body] = ContextVar("body")
 _lookup: ContextVar[Callable[[], str | None]] = ContextVar("lookup")
+_amount: ContextVar[int] = ContextVar("amount")
 # Inside the fallback for a timeout: the answer of its "instead" events.
 _replaced: ContextVar[str] = ContextVar("replaced", default="")
 
@@ -69,28 +71,6 @@ VARIES: dict[str, Any] = {"varies": "wording"} if "varies" in inspect.signature(
 
 T = TypeVar("T")
 Work = Callable[[str], Coroutine[Any, Any, str]]
-
-
-class Account:
-    def __init__(self, amount: int) -> None:
-        self.amount = amount
-
-
-class Customer:
-    def __init__(self, number: int) -> None:
-        self.number = number
-        self.total = 0
-
-
-class Api:
-    def __init__(self, customer: str) -> None:
-        self.customer = customer
-
-
-class OpaqueApi:
-    def __init__(self, customer: str) -> None:
-        self._lock = threading.Lock()
-        self._authorize = lambda: customer
 
 
 def _define_fetch(is_method: bool, is_sync: bool) -> Callable[..., Any]:
@@ -117,19 +97,19 @@ def _define_functions(is_sync: bool) -> tuple[Callable[..., Any], ...]:
     def bare() -> Any:
         return run_blocking(_body.get()())
 
-    def plain(site: str, value: str, amount: int = 0, wording: int = 0) -> Any:
+    def plain(site: str, value: str, amount: object = 0, wording: int = 0) -> Any:
         return run_blocking(_body.get()())
 
-    def method(self: Account | Customer, site: str = "", value: str = "", wording: int = 0) -> Any:
+    def method(self: Customer, site: str = "", value: str = "", wording: int = 0) -> Any:
         return run_blocking(_body.get()())
 
     async def async_bare() -> Any:
         return await _body.get()()
 
-    async def async_plain(site: str, value: str, amount: int = 0, wording: int = 0) -> Any:
+    async def async_plain(site: str, value: str, amount: object = 0, wording: int = 0) -> Any:
         return await _body.get()()
 
-    async def async_method(self: Account | Customer, site: str = "", value: str = "", wording: int = 0) -> Any:
+    async def async_method(self: Customer, site: str = "", value: str = "", wording: int = 0) -> Any:
         return await _body.get()()
 
     return (bare, plain, method) if is_sync else (async_bare, async_plain, async_method)
@@ -165,8 +145,8 @@ def _decorate(function: Callable[..., Any], name: str, carrier: Carrier, is_sync
 
         return function if is_sync else in_loop
 
-    def is_high(*arguments: Any) -> bool:
-        return bool((arguments[0].amount if "method" in name else arguments[2]) > APPROVAL_ABOVE)
+    def is_high(*_: Any) -> bool:
+        return _amount.get() > APPROVAL_ABOVE
 
     def look_up(*_: Any) -> Any:
         return _lookup.get()()
@@ -211,6 +191,8 @@ class Interpreter:
 
     async def handle(self) -> None:
         try:
+            for each in self._process.case.refunds:
+                await refund(self._process, each, is_sync=self.is_sync)
             await self._run_block(self._process.case.body, "", "")
             while unfinished := [each for each in self._tasks if not each.done()]:
                 await asyncio.wait(unfinished)
@@ -360,7 +342,8 @@ class Interpreter:
         return result
 
     def _find_customer(self, node: Step | Effect, site: str) -> Customer:
-        return self._customers.setdefault((node.function, site), Customer(node.input_in(self._process.attempt)))
+        customer = Customer(node.input_in(self._process.attempt), node.shape)
+        return self._customers.setdefault((node.function, site), customer)
 
     def _tally(self, node: Step | Effect, site: str, result: T) -> T:
         if node.tallies and result is not None:
@@ -370,6 +353,7 @@ class Interpreter:
     async def call_decorated(self, node: Step | Effect | Nested | Agent, site: str, value: str, body: Body) -> object:
         if isinstance(node, Effect):
             _lookup.set(lambda: self._tally(node, site, self._process.find_receipt(node, site, value)))
+            _amount.set(node.amount_in(self._process.attempt))
         _body.set(body)
         line = "shared" if self._process.case.shares_lines else str(node.label)
         called = _define_caller(line)(*self._bind(node, site, value))
@@ -391,10 +375,11 @@ class Interpreter:
         if node.carrier == "self":
             return function, self._find_customer(node, site), *given, *wording
         if node.carrier == "argument":
-            return function, *given, node.input_in(attempt), *wording
+            return function, *given, build_argument(node.input_in(attempt), node.shape), *wording
+        if isinstance(node, Effect) and node.is_method:
+            return function, Customer(node.amount_in(attempt), node.shape), *given, *wording
         if isinstance(node, Effect):
-            amount = node.amount_in(attempt)
-            return function, *((Account(amount), *given) if node.is_method else (*given, amount)), *wording
+            return function, *given, build_argument(node.amount_in(attempt), node.shape), *wording
         if node.client:
             return function, OpaqueApi(site) if node.client == "opaque" else Api(site), f"/{node.label}"
         return function, *given

@@ -20,6 +20,7 @@ from chaos.handlers.trees import (
     Nested,
     Poll,
     Race,
+    Refund,
     Retry,
     Return,
     Step,
@@ -30,6 +31,7 @@ from chaos.handlers.trees import (
 
 # The other fields are printed in a comment, if they are set.
 IN_CODE = {
+    "refunds",
     "calls",
     "body",
     "other",
@@ -50,7 +52,7 @@ IN_CODE = {
 
 
 def format_case(case: Case) -> str:
-    return "\n".join([f"def handler():{_comment(case)}", *_format_block(case.body)])
+    return "\n".join([f"def handler():{_comment(case)}", *_format_block([*case.refunds, *case.body])])
 
 
 def _comment(data: Data) -> str:
@@ -89,6 +91,8 @@ def _format_head(node: Data) -> str:
             return f"v = {node.function}({node.label}{', v' * node.takes_value})"
         case Effect():
             return f"{'v = ' * node.gives_value}{node.function}({node.label}{', v' * node.takes_value})"
+        case Refund():
+            return f"idempotent_refund({node.label})"
         case Nested():
             return f"inside outer_{'effect' if node.is_effect else 'step'}({node.label}, v):"
         case Branch():

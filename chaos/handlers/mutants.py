@@ -7,8 +7,10 @@ from contextlib import AbstractContextManager, contextmanager
 from typing import Any
 from unittest import mock
 
-from tenure._api import effects
-from tenure._durable import approvals, decisions
+from tenure._base.credentials import is_credential
+from tenure._durable import decisions, definitions
+from tenure._durable.approvals import Approval
+from tenure._durable.call_fingerprints import CallFingerprint
 from tenure._durable.facts import Facts, enclosing_ids
 from tenure._durable.inputs import Inputs
 from tenure._durable.journaled_calls import JournaledCall
@@ -16,6 +18,7 @@ from tenure._durable.order import Order
 from tenure._durable.restoring import call_changes
 from tenure._durable.restoring.call_changes import CallChanges
 from tenure._durable.unfinished_calls import UnfinishedCalls
+from tenure._inspection.identity.input_values import Reader
 from tenure._models.loops.numbering import Seat
 from tenure.v1.dedup_pb2 import Record
 
@@ -46,13 +49,8 @@ def forget_decisions_about_other_arguments() -> AbstractContextManager[object]:
     return mock.patch.object(decisions, "is_from_a_person", lambda _: False)
 
 
-@contextmanager
-def approve_without_self() -> Iterator[None]:
-    with (
-        mock.patch.object(approvals, "public_attributes", lambda _: {}),
-        mock.patch.object(Inputs, "describe_further", lambda *_: {}),
-    ):
-        yield
+def approve_without_self() -> AbstractContextManager[object]:
+    return mock.patch.object(Approval, "_read_inputs", lambda *_: ({}, ""))
 
 
 def restore_no_state() -> AbstractContextManager[object]:
@@ -68,7 +66,7 @@ def compare_no_inputs() -> AbstractContextManager[object]:
 
 
 def ignore_captured_data() -> AbstractContextManager[object]:
-    return mock.patch.object(effects, "list_captured", lambda _: {})
+    return mock.patch.object(definitions, "list_captured", lambda _: {})
 
 
 def ignore_lost_changes() -> AbstractContextManager[object]:
@@ -94,6 +92,47 @@ def start_fallback_of_unknown_outcome() -> AbstractContextManager[object]:
 
 def succeed_with_unknown_outcome() -> AbstractContextManager[object]:
     return mock.patch.object(UnfinishedCalls, "find_error", lambda _: None)
+
+
+# ---- the parts of an input that a copy could leave out ---------------------------------------------------------------
+
+
+def _change_copies(change: Callable[[Any, str], object]) -> AbstractContextManager[object]:
+    """``change`` gets the copy of each value that is no plain scalar, and its name."""
+    read = Reader.read
+    return mock.patch.object(Reader, "read", lambda reader, value, name: change(read(reader, value, name), name))
+
+
+def _skip_fields(is_skipped: Callable[[str], bool]) -> AbstractContextManager[object]:
+    return _change_copies(
+        lambda copy, _: {name: copy[name] for name in copy if not is_skipped(name)} if type(copy) is dict else copy
+    )
+
+
+def skip_private_fields() -> AbstractContextManager[object]:
+    return _skip_fields(lambda name: name.startswith("_"))
+
+
+def skip_credentials() -> AbstractContextManager[object]:
+    return _skip_fields(is_credential)
+
+
+def sample_long_lists() -> AbstractContextManager[object]:
+    return _change_copies(lambda copy, _: [len(copy), *copy[:300], copy[-1:]] if type(copy) is list else copy)
+
+
+def round_floats() -> AbstractContextManager[object]:
+    return _change_copies(lambda copy, _: round(copy, 4) if type(copy) is float else copy)
+
+
+def skip_deep_objects() -> AbstractContextManager[object]:
+    return _change_copies(lambda copy, name: None if name.count(".") > 6 else copy)
+
+
+def compare_only_arguments_of_keys() -> AbstractContextManager[object]:
+    return mock.patch.object(
+        CallFingerprint, "_find_difference", lambda own, stored: "" if own._has_payload(stored[:32]) else "with others"
+    )
 
 
 # ---- the rules that hold_checker.py checks ---------------------------------------------------------------------------
@@ -133,6 +172,12 @@ MUTANTS: dict[str, Callable[[], AbstractContextManager[object]]] = {
         try_first_choice_after_eviction,
         start_fallback_of_unknown_outcome,
         succeed_with_unknown_outcome,
+        skip_private_fields,
+        skip_credentials,
+        sample_long_lists,
+        round_floats,
+        skip_deep_objects,
+        compare_only_arguments_of_keys,
         let_any_return_succeed,
         drop_approved_effects,
         merge_without_asking,

@@ -13,6 +13,9 @@ from chaos.handlers.events import DOUBTS, ERRORS, Event
 from chaos.handlers.trees import ITEMS, Case, Effect, Retry, Step, walk
 
 OTHER_INPUTS = "a stored outcome answered a call with other inputs"
+OTHER_REFUND = "an idempotent call got the result for other inputs"
+REFUNDED_TWICE = "an idempotent function ran twice"
+NEEDLESS_MISMATCH = "an idempotent call with the same inputs was rejected"
 LOST_CHANGE = "a total lacked the change of a replayed call"
 FIRST_CHOICE = "a first choice followed its fallback after an eviction"
 FALLBACK = "a fallback followed an unknown outcome"
@@ -46,6 +49,7 @@ class Rules:
 
     def _list_breaches(self) -> Iterator[Breach]:
         yield from self._check_inputs()
+        yield from self._check_refunds()
         yield from self._check_totals()
         yield from self._check_first_choices()
         for effect in self.list_fallbacks():
@@ -106,6 +110,18 @@ class Rules:
                 mixed.add(self._identify(seen))
                 if len(mixed) > self._count_accepted("inputs", seen.attempt):
                     yield Breach(OTHER_INPUTS, (origin.attempt, seen.attempt))
+
+    def _check_refunds(self) -> Iterator[Breach]:
+        firsts: dict[str, Event] = {}
+        for event in (each for each in self._events if each.kind in ("refunded", "requested")):
+            first = firsts.setdefault(event.site, event) if event.kind == "refunded" else firsts.get(event.site, event)
+            attempts = (first.attempt, event.attempt)
+            if event.answer.isdigit() and event.answer != event.value:
+                yield Breach(OTHER_REFUND, attempts)
+            elif event is not first and event.kind == "refunded":
+                yield Breach(REFUNDED_TWICE, ())
+            elif event is not first and event.answer == "mismatch" and event.value == first.value:
+                yield Breach(NEEDLESS_MISMATCH, (event.attempt,))
 
     def _check_totals(self) -> Iterator[Breach]:
         origins = {each.answer: each.attempt for each in self._select("answered", "received")}

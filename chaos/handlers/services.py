@@ -70,6 +70,8 @@ class Process:
         self.is_dead = False
         self.lock = threading.RLock()
         self._services = services
+        self.job = run.job
+        self.connection = state_of(run).connection
         self._stopping = state_of(run).stopping
         self._on_kill = on_kill
 

@@ -22,6 +22,9 @@ Naming = Literal["message", "key", "prompt", "state"]
 Client = Literal["", "data", "opaque", "self"]
 # A further input is an amount among the arguments, or a customer that is ``self`` or a captured variable.
 Carrier = Literal["", "argument", "self", "closure"]
+# The amount is in a private field, near the end of a long list, in the last digits of a float, under the name of a
+# credential, or deep inside nested objects.
+Shape = Literal["", "private", "list", "float", "credential", "nested"]
 
 ITEMS = "abc"
 POOL_SIZE = 2
@@ -30,6 +33,7 @@ TRIES = 2
 SLOW_ATTEMPTS = 4
 APPROVAL_ABOVE = 100
 VALUE_MAX = 24
+REFUND_PREFIX = "refund-"
 
 
 class Data(msgspec.Struct, frozen=True, tag=str.lower, tag_field="kind"):
@@ -47,6 +51,7 @@ class Decorated(Call, frozen=True):
     carrier: Carrier = ""
     flips: tuple[int, ...] = ()  # the attempts at which the carrier's input changes
     tallies: bool = False  # its function adds to a total of that customer
+    shape: Shape = ""  # of the carrier's input, or of an amount that needs an approval
 
     def input_in(self, attempt: int) -> int:
         return 1 + is_true(self, attempt) if self.carrier else 0
@@ -82,6 +87,18 @@ class Effect(Decorated, frozen=True):
 
     def amount_in(self, attempt: int) -> int:
         return self.amounts[min(attempt, len(self.amounts)) - 1] if self.amounts else 0
+
+
+class Refund(Data, frozen=True):
+    """A call of an ``idempotent`` function. Its key does not belong to the run, and is the same in every attempt."""
+
+    label: int
+    carrier: Carrier = ""  # Without one, the amount is an argument too.
+    flips: tuple[int, ...] = ()
+    shape: Shape = ""
+
+    def input_in(self, attempt: int) -> int:
+        return 1 + is_true(self, attempt)
 
 
 class Nested(Data, frozen=True):
@@ -213,6 +230,7 @@ class Case(Data, frozen=True):
     excuses_inputs: bool = False  # the operator wants each stored outcome, although its inputs have changed
     attempts_max: int = 1  # the job retries by itself until this many have failed, and then the operator does
     shares_lines: bool = False  # a helper makes all calls from one line
+    refunds: tuple[Refund, ...] = ()  # Each attempt makes these calls first.
     # The campaign chooses these, and shrinking keeps them.
     has_waits: bool = True  # see waits.py
     released_after: int = 0  # a released client makes the attempts after this one
@@ -236,7 +254,7 @@ def walk(nodes: Iterable[Data]) -> Iterator[Data]:
             yield from walk(getattr(node, name, ()))
 
 
-def is_true(node: Condition | Return | Decorated, attempt: int) -> bool:
+def is_true(node: Condition | Return | Decorated | Refund, attempt: int) -> bool:
     return sum(each <= attempt for each in node.flips) % 2 == 1
 
 

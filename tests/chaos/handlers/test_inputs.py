@@ -2,12 +2,28 @@
 
 from __future__ import annotations
 
+from typing import get_args
+
 import pytest
 
 from chaos.handlers.command import Play, Variant, check
 from chaos.handlers.generator import follow_rules
 from chaos.handlers.in_memory import play_async, play_sync
-from chaos.handlers.trees import Agent, Case, Each, Effect, Fallback, Nested, Retry, Step, Tool, Turn
+from chaos.handlers.trees import (
+    Agent,
+    Carrier,
+    Case,
+    Each,
+    Effect,
+    Fallback,
+    Nested,
+    Refund,
+    Retry,
+    Shape,
+    Step,
+    Tool,
+    Turn,
+)
 from tests.chaos.handlers.assertions import assert_guarantee
 
 CHARGE = Effect(1, faults=("time_out",), has_lookup=True)
@@ -84,6 +100,14 @@ def test_second_identical_call_arrives_only_if_allowed(play: Play, is_allowed: b
 def test_flagged_fallback_does_not_start_in_new_tasks() -> None:
     case = Case((catch_all(CHARGE), Each((BILL,), mode="gather", count=1)))
     assert summarize(play_async, case) == ("1 3a", "")
+
+
+@pytest.mark.parametrize("play", [play_async, play_sync])
+@pytest.mark.parametrize("carrier", get_args(Carrier)[1:])
+def test_refund_of_another_amount_is_rejected(play: Play, carrier: Carrier) -> None:
+    refunds = tuple(Refund(label, carrier, (2, 3), shape) for label, shape in enumerate(get_args(Shape)))
+    answers = [each.answer for each in play(Case(endings=("fail",) * 2, refunds=refunds)) if each.kind == "requested"]
+    assert answers == [each for each in ("1", "mismatch", "1") for _ in refunds]
 
 
 @pytest.mark.gate

@@ -28,6 +28,12 @@ FIRST_SEEDS = {
     "try-first-choice-after-eviction": (INPUTS, 146),
     "start-fallback-of-unknown-outcome": (INPUTS, 2),
     "succeed-with-unknown-outcome": (INPUTS, 59),
+    "skip-private-fields": (INPUTS, 135),
+    "skip-credentials": (INPUTS, 22),
+    "sample-long-lists": (INPUTS, 7),
+    "round-floats": (INPUTS, 63),
+    "skip-deep-objects": (INPUTS, 29),
+    "compare-only-arguments-of-keys": (INPUTS, 1),
 }
 
 
