@@ -320,6 +320,24 @@ def test_default_key_is_for_one_piece_of_work(url, judge, wrap, second, what, st
     assert (testing.run(handler, attempts=2).state, judge("select * from effect")) == (state, [("ann",)])
 
 
+class Report:
+    def __init__(self, what):
+        self.what = what
+
+    def insert(self, connection):
+        insert_report(connection, self.what)
+
+
+def test_default_key_is_not_shared_by_unmarked_objects(url, judge):
+    def handler(run):
+        with psycopg.connect(url, autocommit=True) as connection:
+            for what in ("ann", "bob"):
+                postgres.once_sync(connection, run, partial(Report(what).insert, connection))
+
+    assert "Give the second a key=" in testing.run(handler).error
+    assert judge("select * from effect") == [("ann",)]
+
+
 def test_default_key_serves_a_fallback_and_another_database(url, judge, admin):
     def handler(run):
         with psycopg.connect(url, autocommit=True) as connection:

@@ -21,6 +21,10 @@ def check_same_work(right: Any, key: str, store: object, work: object, write: ob
         return
     run = attach(views.state_of(right))
     inputs = Inputs(Sources({"work": work}, find_instance(write), list_captured(write)))
-    if inputs.list_other(_first_calls.setdefault(run, {}).setdefault((store, right.idempotency_key), inputs.digests)):
+    first_calls = _first_calls.setdefault(run, {})
+    first = first_calls.get((store, right.idempotency_key))
+    first_calls.setdefault((store, right.idempotency_key), inputs.digests)
+    # Nothing shows whether an undeclared object stands for the same work.
+    if first is not None and (inputs.reader.undeclared or inputs.list_other(first)):
         message = "two different calls of this run have no key=, so only one has taken effect. Give the second a key="
         raise run.reject(errors.InvalidArgument(message, facts={"field": "key"}))
