@@ -145,7 +145,7 @@ class Approval:
         further = {name: each for name, each in copy.items() if name not in named or not can_digest(named[name])}
         if not further and not has_objects(copy):
             return {}, ""
-        columns = {name: each if each[1:] else each[0] for name, each in reader.columns.items()}
+        columns = {name: next(iter(it.values())) if len(it) == 1 else it for name, it in reader.columns.items()}
         # The variables of a function from before the run are like private constants.
         constants = [name for name, each in sources.captured.items() if each.first and name not in named]
         shown = {
@@ -166,8 +166,8 @@ class Approval:
         if not any(each.effect in (effect, "") and "." not in each.key for each in verdicts.values()):
             return None
         assert self._call.inputs is not None
-        further = self._call.inputs.older.read((), hides_clocks=True)
-        return next(filter(None, map(verdicts.get, list_released_keys(effect, named, instance, further))), None)
+        keys = list_released_keys(effect, named, instance, self._call.inputs.older.list_shown())
+        return next(filter(None, map(verdicts.get, keys)), None)
 
     def _check_self_is_stable(self, key: str) -> None:
         """Raise if people keep deciding this call, and each verdict is voided by new values of ``self``."""

@@ -18,17 +18,16 @@ from typing import Any, NamedTuple
 from tenure._base.fingerprint import BYTES_MAX, MARKER, PAYLOAD_BYTES, Fingerprint, fingerprint, hash_declared_fields
 from tenure._base.text import shorten
 from tenure._durable.inputs import ITEM_DIGITS, NAME_DIGITS, FrozenVariables, Inputs
-from tenure._inspection.class_marks import Kind, kind_of
 from tenure._inspection.identity.arguments import digest
 from tenure._inspection.identity.captured import Variable, list_captured
 from tenure._inspection.identity.input_values import digest_copy
-from tenure._inspection.identity.instances import list_without_tallies, naming_attributes
+from tenure._inspection.identity.instances import naming_attributes
 from tenure._jobs.views import find_run
 
 AGENT_BYTES_MAX = 64
-_FORMAT = b"\xf7\x02"
-_LANGUAGE = b"p"
-_SIZES = (PAYLOAD_BYTES, len(MARKER), 8, len(_FORMAT), len(_LANGUAGE), 3, 3, 3, 4, BYTES_MAX)
+_PYTHON = b"\xf7\x02p"
+_TYPESCRIPT = b"\xf7\x02t"
+_SIZES = (PAYLOAD_BYTES, len(MARKER), 8, len(_PYTHON), 3, 3, 3, 4, BYTES_MAX)
 _OLDER_PART_BYTES = 8
 # A deploy can change a definition. It thus tells two functions apart only if this process has both.
 _definitions: set[bytes] = set()
@@ -38,7 +37,6 @@ class _Parts(NamedTuple):
     payload: bytes  # the hash of the arguments, or of the value of ``payload=``
     marker: bytes
     name: bytes
-    format: bytes
     language: bytes
     agent: bytes
     code: bytes  # Like the name, the agent and the definition, it is all zeros with ``payload=``.
@@ -85,7 +83,6 @@ class CallFingerprint(Fingerprint):
     _callee: Callee
     inputs: Inputs
     _payload: object
-    _instance: Mapping[str, object] | None
 
     @classmethod
     def of(cls, callee: Callee, inputs: Inputs, payload: object, *, is_stated: bool) -> CallFingerprint:
@@ -97,12 +94,10 @@ class CallFingerprint(Fingerprint):
         digests = (callee.name_digest, callee.agent_digest, callee.code_digest, callee.definition)
         name, agent, code, definition = [b""] * len(digests) if is_stated else digests
         whole = bytes.fromhex(inputs.digests[NAME_DIGITS:ITEM_DIGITS])
-        parts = (payload_hash, MARKER, name, _FORMAT, _LANGUAGE, agent, code, definition, whole)
+        parts = (payload_hash, MARKER, name, _PYTHON, agent, code, definition, whole)
         head = b"".join(each[:size].ljust(size, b"\0") for each, size in zip(parts, _SIZES, strict=False))
         self = cls((head + callee.agent.encode() + b"\0" + bytes.fromhex(inputs.digests[ITEM_DIGITS:]))[:BYTES_MAX])
         self._callee, self.inputs, self._payload = callee, inputs, payload
-        instance = inputs.sources.instance
-        self._instance = None if kind_of(type(instance)) is Kind.RESOURCE else naming_attributes(instance)
         return self
 
     def explain_difference(self, key: str, stored: bytes) -> str:
@@ -119,7 +114,7 @@ class CallFingerprint(Fingerprint):
             return "" if self._has_payload(stored) else "with other arguments"
         if _differ(own.name, other.name):
             return "by another function"
-        if other.format != _FORMAT:
+        if other.language not in (_PYTHON, _TYPESCRIPT):
             return self._find_older_difference(other.payload, stored[-2 * _OLDER_PART_BYTES :], any(own.code))
         agent, _, items = other.names.partition(b"\0")
         if _differ(own.agent, other.agent) and _differ(own.code, other.code):
@@ -140,10 +135,8 @@ class CallFingerprint(Fingerprint):
             return "with other arguments"
         if has_callee and _differ(definition, self._callee.definition) and definition in _definitions:
             return "by another function"
-        if not (self._instance and any(instance)):
-            return ""
-        candidates = (_digest_part(digest(each)) for each in list_without_tallies(self._instance))
-        return "" if instance in candidates else "with another value of self"
+        data = {} if "self" in self.inputs.reader.exempt else naming_attributes(self.inputs.sources.instance)
+        return "with another value of self" if data and _differ(instance, _digest_part(digest(data))) else ""
 
     def _has_payload(self, stored: bytes) -> bool:
         with suppress(TypeError, ValueError):

@@ -7,6 +7,7 @@ from collections.abc import Callable, Collection
 from tenure._durable.inputs import Inputs, Sources, is_present_form, is_within
 from tenure._durable.older_inputs import OlderArguments, OlderInputs
 from tenure._inspection.identity.hashing import Conversations
+from tenure._inspection.identity.older_values import Reducer
 
 
 class CallInputs(Inputs):
@@ -16,10 +17,10 @@ class CallInputs(Inputs):
         arguments: OlderArguments,
         is_restored: Callable[[object], bool],
         conversations: Conversations,
-        age_s: float,
+        reducer: Reducer,
     ) -> None:
         super().__init__(sources, is_restored, conversations)
-        self.older = OlderInputs(sources, arguments, is_restored, conversations, age_s)
+        self.older = OlderInputs(sources, arguments, reducer, conversations)
 
     def encode(self, changed: Collection[str] = ()) -> str:
         """Return the stored form, after a call that has changed these inputs."""

@@ -1,6 +1,6 @@
 """Finds the objects that existed before an attempt. They belong to the process, so other runs may use them.
 
-Only agent loops ask, because a replay restores no state into such an object.
+Agent loops ask, because a replay restores no state into such an object. So do the records of release 0.10.0.
 """
 
 from __future__ import annotations
@@ -30,7 +30,12 @@ class LongLived:
 
     def __init__(self, handler: object) -> None:
         self._starts = [] if handler is None else [handler, *contextvars.copy_context().values()]
+        self._package = str(getattr(getattr(handler, "func", handler), "__module__", "")).partition(".")[0]
         self._objects: dict[int, object] | None = None
+
+    def is_own(self, module: str) -> bool:
+        """Return whether a module belongs to the application, which may be installed like a library."""
+        return not is_library(module) or module.partition(".")[0] == self._package
 
     def find(self) -> dict[int, object]:
         """Return the objects by their ids. The search is breadth first."""

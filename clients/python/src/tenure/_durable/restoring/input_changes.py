@@ -8,16 +8,24 @@ from __future__ import annotations
 
 import hashlib
 import zlib
-from collections.abc import Container, Iterable
-from types import SimpleNamespace
+from collections.abc import Iterable, Iterator
+from datetime import date, time, timedelta
+from enum import Enum
+from numbers import Number
+from pathlib import PurePath
+from types import NoneType, SimpleNamespace
 from typing import Any
+from uuid import UUID
 
-from tenure._durable.inputs import Change, Inputs, is_within
-from tenure._inspection.changes.edits import Edit
-from tenure._inspection.changes.objects import SCALARS, follow, list_parts, read_parts, walk
+from tenure._durable.call_inputs import CallInputs
+from tenure._durable.inputs import Change, Inputs, Sources, is_within
+from tenure._inspection.changes.checksums import MEMORY_FILES
+from tenure._inspection.changes.edits import Edit, trim_path
+from tenure._inspection.changes.objects import COLLECTIONS, SCALARS, follow, list_parts, read_parts, read_public, walk
 from tenure._inspection.changes.omissions import Omission
 from tenure._inspection.changes.stored import Stored
 from tenure._inspection.changes.unrestored import Unrestored
+from tenure._inspection.identity.older_values import read_present
 
 # Stands for a root's name in a stored change to inputs.
 INPUTS = ":arguments"
@@ -25,6 +33,9 @@ CHANGES_MAX = 100
 OBJECTS_MAX = 100
 _UNNAMED = "its inputs"
 _OLDER_KEY_LENGTH = 4
+_OLDER_OBJECTS_MAX = 1_000
+_ABSENT = object()
+_VALUES = (NoneType, str, bytes, Number, Enum, date, time, timedelta, UUID, PurePath)
 
 
 class InputWatch:
@@ -78,45 +89,61 @@ def _name(key: Any) -> str:
 # ---- the outcomes of release 0.10.0 ----------------------------------------------------------------------------------
 
 
-def list_older_lost(inputs: Inputs, stored: Stored, older: Container[int]) -> list[str]:
-    """Like `list_lost`. ``older`` has the ids of the objects from before the attempt, which it mostly excused."""
+def list_older_lost(inputs: CallInputs, stored: Stored) -> list[str]:
+    """Like `list_lost`, for the changes that have only the digests of that release."""
     lost = []
     for key in _list_keys(stored):
         root, place, after, before = key[:_OLDER_KEY_LENGTH]
         route = follow(inputs.values.get(root), tuple(place))
-        present = _digest(route[-1]) if len(route) > len(place) else ""
-        has_change = present and (present == after or (before and present != before))
-        if len(key) == _OLDER_KEY_LENGTH and not has_change:
+        present = _digest(route[-1] if len(route) > len(place) else _ABSENT)
+        is_reloaded = before and present not in (before, _digest(_ABSENT))
+        if len(key) == _OLDER_KEY_LENGTH and present != after and not is_reloaded:
             lost.append(_name(key))
 
-    # These are the fields of ``self`` and the captured variables, with the digests of their old values.
-    variables = SimpleNamespace(**{f"${name}": each for name, each in inputs.values.items()})
-    roots = (variables, inputs.sources.instance) if stored.switched else ()
-    objects = (each for root in roots for each in walk(root, OBJECTS_MAX).found.values())
-    places = {_spell((*path, key)): each for _, path, parts in objects for key, each in list_parts(parts)}
+    # These are places in ``self`` and in the captured variables, with the digests of their old values.
+    places = dict(_list_places(inputs.sources)) if stored.switched else {}
     for place, before in stored.switched.items():
+        value = places.get(place)
         field = place.partition("#")[0]
         name = field[1:] if field[:1] == "$" else f"self.{field}".rstrip(".")
-        variable = inputs.sources.captured.get(name)
-        holder = inputs.sources.instance if variable is None else variable.cell
-        has_old_value = place not in places or before in (_digest(places[place]), _digest(ascii(places[place])))
-        if has_old_value and id(holder) not in older:
+        has_parts = value is not None and read_parts(value) is not None
+        has_old_value = has_parts if before == "parts" else before in (_digest(value), _digest(_spell(value)))
+        if has_old_value and inputs.older.counts(name, is_inside=True):
             lost.append(name)
-    return [
-        name for name in dict.fromkeys(lost) if not is_within(name, [*inputs.sources.varies, *inputs.reader.exempt])
-    ]
+    exempt = [*inputs.sources.varies, *inputs.reader.exempt]
+    return [name for name in dict.fromkeys(lost) if not is_within(name, exempt)]
 
 
-def _spell(place: tuple[Any, ...]) -> str:
-    return str(place[0]) if len(place) == 1 else f"{place[0]}#{zlib.crc32(ascii(list(place)).encode()):x}"
+def _list_places(sources: Sources) -> Iterator[tuple[str, object]]:
+    def read(value: Any) -> Any:
+        cls = type(value)
+        if issubclass(cls, MEMORY_FILES) and not value.closed:
+            return {"content": value.getvalue()}
+        if not issubclass(cls, (*COLLECTIONS, frozenset, bytearray)):
+            is_object = value is sources.instance or type(read_parts(value)) is dict
+            return read_public(value) if is_object else None
+        keys = value if issubclass(cls, dict | set | frozenset) else getattr(cls, "_fields", range(len(value)))
+        items = zip(keys, value.values() if issubclass(cls, dict) else value, strict=False)
+        return dict(items) | {"": len(value)}  # The empty key stands for the size.
+
+    variables = SimpleNamespace(**{f"${name}": each for name, each in read_present(sources.captured).items()})
+    for root in (variables, sources.instance):
+        for _, path, parts in walk(root, _OLDER_OBJECTS_MAX, read).found.values():
+            for key, each in parts.items():
+                first, *rest = keys = [it if type(it) in (str, int) else _digest(it) for it in (*path, key)]
+                field = first if type(first) is str and trim_path([first]) else ""
+                yield field if field and not rest else f"{field}#{zlib.crc32(ascii(keys).encode()):x}", each
 
 
 def _digest(value: object) -> str:
-    return hashlib.sha256(_describe(value, OBJECTS_MAX).encode()).hexdigest()[:16]
+    return hashlib.sha256(_spell(value).encode()).hexdigest()[:16]
 
 
-def _describe(value: Any, depth: int) -> str:
-    if type(value) not in (list, tuple, dict) or not depth:
-        return ascii(value)
-    words = (_describe(each, depth - 1) for pair in list_parts(read_parts(value)) for each in pair)
-    return " ".join([f"{type(value).__name__} of {len(value)}", *words])
+def _spell(value: Any, depth: int = 10) -> str:
+    cls = type(value)
+    if cls in (list, tuple, dict) and depth:
+        words = (_spell(each, depth - 1) for pair in list_parts(read_parts(value)) for each in pair)
+        return " ".join([f"{cls.__name__} of {len(value)}", *words])
+    if cls is set:
+        return ascii(sorted(map(_spell, value)))
+    return ascii(value) if issubclass(cls, _VALUES) else "absent" if value is _ABSENT else "object"

@@ -134,7 +134,7 @@ class OmittedChanges:
             inputs, stored, is_same_attempt=is_same_occurrence and stored.token == run.token
         )
         if is_same_occurrence:
-            names += input_changes.list_older_lost(inputs, stored, run.changes.older)
+            names += input_changes.list_older_lost(inputs, stored)
         if names and not run.excuse(self._call, names, "loss"):
             self._omissions += input_changes.describe(inputs, names)
 

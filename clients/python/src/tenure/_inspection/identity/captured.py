@@ -11,6 +11,8 @@ from typing import Any, NamedTuple
 
 from tenure._inspection.changes.objects import is_library
 
+_FUNCTIONS = (FunctionType, functools.partial)
+
 
 class Variable(NamedTuple):
     cell: CellType
@@ -50,18 +52,19 @@ def list_captured(function: Any) -> dict[str, Variable]:
             pending.append(each.__wrapped__)
         for name, cell in _list_cells(each).items():
             variable = Variable(cell)
-            if type(value := _read(cell)) in (FunctionType, functools.partial):
+            if type(value := _read(cell)) in _FUNCTIONS:
                 pending.append(value)
                 if value is getattr(each, "__wrapped__", None):
                     continue
-                variable = Variable(CellType(name_function(value)))  # The variable may hold one of several.
             if not is_wrapper and found.setdefault(name, variable).cell is not variable.cell:
                 found[f"{name}_in_{getattr(each, '__name__', 'partial').strip('<>')}"] = variable
     return found
 
 
 def read_variables(variables: Mapping[str, Variable]) -> dict[str, object]:
-    return {name: _read(each.first or each.cell) for name, each in variables.items()}
+    """Return their values. A function counts by its name, because `list_captured` has added its variables."""
+    values = {name: _read(each.first or each.cell) for name, each in variables.items()}
+    return {name: name_function(it) if type(it) in _FUNCTIONS else it for name, it in values.items()}
 
 
 def name_function(function: Any) -> str:

@@ -26,7 +26,8 @@ from tenure._inspection.changes.checksums import MEMORY_FILES
 from tenure._inspection.changes.objects import COLLECTIONS
 from tenure._inspection.class_marks import Kind, kind_of
 from tenure._inspection.codec.loaded_classes import derives
-from tenure._inspection.databases.lazy_values import name_row, own_dict
+from tenure._inspection.codec.object_state import has
+from tenure._inspection.databases.lazy_values import name_row
 from tenure._inspection.identity.input_parts import CLASS, TAG, Undeclared, split, split_object
 
 # An object with more values than this is copied once, as a digest, if it is deep or inside a collection. A graph would
@@ -55,7 +56,7 @@ class Reader:
         self.undeclared: dict[str, tuple[type, str]] = {}  # each with the error that reading it has raised, if any
         self.exempt: set[str] = set()  # the fields that ``varies`` names, or that hold a resource
         self.empty: set[str] = set()  # the fields of objects that are None
-        self.columns: dict[str, list[object]] = {}  # with a value for each row of that name
+        self.columns: dict[str, dict[str, object]] = {}  # the values of the rows of that name, by their primary keys
         self.rows: list[tuple[str, object]] = []
 
     def read_inputs(self, values: Mapping[str, object]) -> dict[str, Any]:
@@ -148,28 +149,30 @@ class Reader:
             return [TAG, "row", row["$row"]]
         if not derives(type(value), "django.db.models.base", "Model"):
             return None
-        attributes = split_object(value)
-        fields = {field: _simplify_column(each) for field, each in attributes.items() if field[0] != "_"}
-        if own_dict(value)["_state"].adding:
-            return fields
+        fields = {field: each for field, each in split_object(value).items() if field[0] != "_"}
+        # The class defines its columns and its cached properties, any of which may be loaded later.
+        columns = {field: _simplify_column(fields.pop(field)) for field in list(fields) if has(type(value), field)}
+        if value.pk is None:
+            return fields | {each.attname: columns.get(each.attname) for each in value._meta.concrete_fields}
         self.rows.append((name, value))
-        for field in value._meta.concrete_fields:
-            path = f"{name}.{field.attname}"
-            if field.attname in fields and path not in self._varies:
-                self.columns.setdefault(path, []).append(self.read(fields[field.attname], path))
-            fields.pop(field.attname, None)
+        for field, each in columns.items():
+            if (path := f"{name}.{field}") not in self._varies:
+                self.columns.setdefault(path, {})[f"{fields[CLASS]} {value.pk}"] = self.read(each, path)
         return fields | {"pk": str(value.pk)}
 
 
-def _simplify_column(value: object) -> object:
-    """Return a column's value in a form that needs no mark, and that is the same after the row is loaded again."""
-    if isinstance(value, Enum):
+def _simplify_column(value: Any) -> object:
+    """Return a column's value in a form that is the same after the row is loaded again, and rarely needs a mark."""
+    cls = type(value)
+    if cls in OWN_FORM:
+        return value
+    if issubclass(cls, Enum):
         return value.value
+    if has(cls, "resolve_expression"):  # The database computes it.
+        return None
     reader = Reader()
-    copy = reader.read(value, "")
-    if not reader.undeclared:
-        return copy
-    return None if type(value).__str__ is object.__str__ else str(value)
+    reader.read(value, "")
+    return str(value) if reader.undeclared and cls.__str__ is not object.__str__ else value
 
 
 def read_default(value: object) -> object:

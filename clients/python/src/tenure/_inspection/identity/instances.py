@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
+import ast
 import dataclasses
-from collections.abc import Collection, Iterator, Mapping
+import functools
+import inspect
+import textwrap
+from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from decimal import Decimal
 from enum import Enum
-from itertools import chain, combinations, islice
-from types import ModuleType
+from types import FunctionType, ModuleType
 from typing import Any
 from uuid import UUID
 
@@ -17,11 +20,9 @@ from tenure._inspection.codec.object_state import layout_of
 from tenure._inspection.identity.arguments import digest, fields_of
 from tenure._jobs.proxies import is_proxy
 
-CHOICES_MAX = 2_000
-
 
 def public_attributes(instance: Any) -> dict[str, object]:
-    """Return an object's public attributes, without its caches."""
+    """Return an object's public attributes, without its caches and tallies."""
     if instance is None or isinstance(instance, type | ModuleType):
         return {}
     cls: type = type(instance)
@@ -34,7 +35,7 @@ def public_attributes(instance: Any) -> dict[str, object]:
         attributes["$value"] = layout.base.build(layout.base.cls, *layout.base.split(instance))
     declared = dataclasses.fields(cls) if dataclasses.is_dataclass(cls) else ()
     not_compared = {each.name for each in declared if not each.compare}
-    ignored = not_compared | layout.cached
+    ignored = not_compared | layout.cached | _find_tallies(cls)
     return {name: each for name, each in attributes.items() if not name.startswith("_") and name not in ignored}
 
 
@@ -80,14 +81,47 @@ def _plain_value(value: object, enclosing: tuple[int, ...]) -> object:
     return value
 
 
-def list_without_tallies(fields: Mapping[str, object], further: Collection[str] = ()) -> Iterator[dict[str, object]]:
-    """Yield what release 0.10.0 may have digested of some fields. It left out those that a class only counts up.
+@functools.lru_cache(maxsize=256)
+def _find_tallies(cls: type) -> frozenset[str]:
+    """Return the attributes that the methods only count up or append to, such as the number of emails sent."""
+    tallied: set[str] = set()
+    read: set[str] = set()
+    for method in _list_methods(cls):
+        try:
+            tree = ast.parse(textwrap.dedent(inspect.getsource(method)))
+        except (OSError, SyntaxError, TypeError):
+            if method.__name__.startswith("__"):  # generated, as for a dataclass
+                continue
+            # A method without source may read any attribute.
+            return frozenset()
+        nodes = list(ast.walk(tree))
+        updated = set(map(_updated_by, nodes))
+        uses = [each for each in nodes if isinstance(each, ast.Attribute) and _is_self(each.value)]
+        # A ``self`` without an attribute, as in ``render(self)``, lets other code read every attribute.
+        has_bare_self = sum(map(_is_self, nodes)) > len(uses)
+        if has_bare_self:
+            return frozenset()
+        tallied |= {each.attr for each in uses if each in updated}
+        read |= {each.attr for each in uses if each not in updated and isinstance(each.ctx, ast.Load)}
+    # A method that reads ``self.__dict__`` reads every attribute.
+    return frozenset() if "__dict__" in read else frozenset(tallied - read)
 
-    The ``further`` fields may be missing too, together with their own fields.
-    """
-    tallies = [name for name, each in fields.items() if isinstance(each, int | float | Decimal | list)]
-    groups = [{name for name in fields if name.partition(".")[0] == each} for each in further]
-    groups += ({name} for name in tallies)
-    choices = chain.from_iterable(combinations(groups, count) for count in range(len(groups) + 1))
-    for left_out in islice(choices, CHOICES_MAX):
-        yield {name: each for name, each in fields.items() if not any(name in group for group in left_out)}
+
+def _list_methods(cls: type) -> Iterator[FunctionType]:
+    """Yield the functions of a class and its bases, including those behind properties and decorators."""
+    for base in cls.__mro__:
+        for member in list(vars(base).values()):
+            candidates = (member, *(getattr(member, name, None) for name in ("fget", "func", "__wrapped__")))
+            yield from (each for each in candidates if isinstance(each, FunctionType))
+
+
+def _updated_by(node: ast.AST) -> ast.AST | None:
+    """Return the ``x`` of ``x += ...`` or ``x.append(...)``, and None for any other node."""
+    match node:
+        case ast.AugAssign(target=target) | ast.Call(func=ast.Attribute(value=target, attr="append")):
+            return target
+    return None
+
+
+def _is_self(node: ast.AST) -> bool:
+    return isinstance(node, ast.Name) and node.id == "self"

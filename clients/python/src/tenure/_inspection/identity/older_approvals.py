@@ -4,33 +4,26 @@ from __future__ import annotations
 
 import json
 import re
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from itertools import islice
 
 from tenure._base.text import shorten
 from tenure._inspection.identity.arguments import comparable_fields, digest, fields_of
-from tenure._inspection.identity.instances import list_without_tallies, plain_data, public_attributes
+from tenure._inspection.identity.instances import plain_data, public_attributes
 
 KEY_PART_DIGITS = 32
 _SECRET = re.compile(r"passw|secret|token|auth|credential|cookie|api.?key|private.?key", re.IGNORECASE)
 
 
 def list_released_keys(
-    effect: str, arguments: Mapping[str, object], instance: object, inputs: Mapping[str, object]
+    effect: str, arguments: Mapping[str, object], instance: object, choices: Iterable[Mapping[str, object]]
 ) -> Iterator[str]:
-    """Yield the keys that releases up to 0.10.0 may have given a call. ``inputs`` is from older_inputs.py.
-
-    They left out the variables and inner objects that they took for parts of the process.
-    """
+    """Yield the keys that releases up to 0.10.0 may have given a call, one for each choice of further inputs."""
     own = plain_data(public_attributes(instance))
     known = tuple(f"{each}." for each in [*arguments, *(f"self.{name}" for name in own)])
-    further = {
-        name: each
-        for name, each in inputs.items()
-        if not f"{name}.".startswith(known) and not (type(each) is dict and "$class" in each)
-    }
     key = digest([effect, arguments])
-    for data in list_without_tallies(own | further, {name.partition(".")[0] for name in further}):
+    for inputs in choices:
+        data = own | {name: each for name, each in inputs.items() if not f"{name}.".startswith(known)}
         yield digest([key, sorted(data)])[:KEY_PART_DIGITS] + digest(data)[:KEY_PART_DIGITS] if data else key
 
 
