@@ -16,6 +16,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Callable, Mapping
+from contextlib import suppress
 from typing import NamedTuple
 
 from tenure._base import errors
@@ -127,8 +128,9 @@ class Approval:
         else:
             key = digest([effect, named])
         verdict = self._state.decisions.get(key)
-        if verdict is None and whole and plain.keys() == named.keys():
-            verdict = self._find_older_verdict(named, instance)
+        if verdict is None and whole:
+            with suppress(TypeError, ValueError, RecursionError):  # No older release could ask about such arguments.
+                verdict = self._find_older_verdict(named, instance)
         return _Subject(key, further | plain, verdict)
 
     def _read_inputs(self, named: Mapping[str, object]) -> tuple[dict[str, object], str]:
