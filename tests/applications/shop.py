@@ -86,6 +86,7 @@ class OrderModel(models.Model):
         db_table = "orders"
 
 
+@tenure.data
 class Shop:
     """The surroundings of one case. It owns the orders from ``id`` to ``id + 2``."""
 
@@ -266,6 +267,7 @@ def django_saved(shop):
     shop.mail(order.status)
 
 
+@tenure.data
 class Desk:
     def __init__(self, rows):
         self.frame = pd.DataFrame({column: [f"{column}{row}" for row in range(rows)] for column in "abcdefgh"})

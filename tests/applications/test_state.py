@@ -44,6 +44,8 @@ OMITTED = {
     "private_connection": "deps._ready",
     "lazy_token": "deps.access_token",
 }
+# These pass a lazy object that they never use. Comparing it loads it, once, which is the only further query.
+LAZY = {"django_row", "django_arguments"}
 NOT_RESTORED = "1 call changed data that a replay does not restore"
 # The effects of django_saved change their argument, and a replay finds that change in the database.
 SAVED = ("2 calls changed data that a replay does not restore", "paid", "shipped")
@@ -69,6 +71,10 @@ def test_undisturbed_run_has_the_same_queries_requests_and_results(shop, receive
     seen = json.loads(re.search("SEEN (.*)", process.output)[1])
     for name, mails in MAILS.items():
         plain, durable = seen[name]
+        if name in LAZY:
+            columns = '"orders"."id", "orders"."email", "orders"."status"'
+            order = 3 * list(MAILS).index(name)
+            assert durable.pop(1) == f'SELECT {columns} FROM "orders" WHERE "orders"."id" = %s LIMIT 21 ({order},)'
         if name in UNCOMMITTED:
             assert LEFT_OPEN in durable[-1]
             assert receiver.bodies(f"/{name}") == mails

@@ -150,7 +150,7 @@ async def test_arguments_that_an_older_release_stored_still_match(engine, monkey
             if find_run().message.attempt == 1:
                 # It has digested the loaded row, and has stored no inputs by name.
                 patch.setattr(Definition, "digest_arguments", lambda *_: "0123456789ab.0123456789ab")
-                patch.setattr("tenure._api.effects._read_inputs", lambda *_: None)
+                patch.setattr("tenure._api.effects._read_inputs", lambda run, call, identity: identity.caller)
             await ship(db.get(Box, 1))
 
     await replay(work)
@@ -237,7 +237,7 @@ async def test_parallel_tools_take_a_context_without_an_adapter(decorate, key, c
     calls = []
     both = types.SimpleNamespace()
 
-    @decorate(key=key)
+    @decorate(key=key, varies="calls")
     async def quick(ctx: ai.RunContext) -> str:
         await both.started.wait()
         calls.append(ctx.deps.name)
