@@ -24,6 +24,7 @@ IS_FIRST = VERSION == "first"
 CENTS = 20 if IS_FIRST else 50
 # Release 0.9.0 has today's rules only with this option.
 OPTIONS = {"strict": True} if tenure.__version__ == "0.9.0" else {}
+data = getattr(tenure, "data", lambda cls: cls)  # Releases up to 0.10.0 need no marks.
 agent = tenure.Agent("comparer", ADDRESS, slots=16, **OPTIONS)
 
 
@@ -41,6 +42,11 @@ def varies(name):
     return {} if tenure.__version__ == "0.9.0" else {"varies": name}
 
 
+def clocks(*names):
+    """Releases up to 0.10.0 ignore the present time."""
+    return {"varies": names} if hasattr(tenure, "data") else {}
+
+
 @tenure.effect
 def post(text):
     report(text)
@@ -51,6 +57,7 @@ class Address:
     city: str
 
 
+@data
 class Account:
     def __init__(self, customer):
         self.customer = customer
@@ -111,13 +118,13 @@ async def closures(run):
     await asyncio.to_thread(post, f"end-{customer}")
 
 
-@tenure.step(key="topic")
+@tenure.step(key="topic", **clocks("at"))
 def search(topic, language, at):
     report("search")
     return VERSION
 
 
-@tenure.effect(key="order")
+@tenure.effect(key="order", **clocks("at", "seconds", "event.at"))
 def stamp(run, order, account, address, tags, at, seconds, event):
     report("stamp")
 

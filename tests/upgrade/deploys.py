@@ -72,6 +72,14 @@ class Deploy:
         command, variables = self.program(client)
         return await run_until_idle(self.nodes, [*command, self.nodes.address("n1"), self.bank.url, version], variables)
 
+    async def finish(self, first: str, second: str) -> list[str]:
+        """Run the second version. A release misses today's verdict about more than plain arguments, and asks again."""
+        done = await self.work(second, "second")
+        if first == TODAY and (asking := [row.job for row in await list_occurrences(self.nodes) if row.approval_id]):
+            await self.retry(*asking)
+            done += await self.work(second, "second")
+        return sorted(done)
+
     async def read_states(self, *jobs: str) -> dict[str, str]:
         async with self.connect() as client:
             latest = {job: (await client.occurrences(job))[0] for job in jobs}
@@ -108,18 +116,17 @@ async def check_same_inputs(
     assert await deploy.work(first, "first") == sorted(begun)
     await deploy.upgrade_if_too_old()
     await deploy.retry(*jobs)
-    assert await deploy.work(second, "second") == sorted(halves[1].split())
+    assert await deploy.finish(first, second) == sorted(halves[1].split())
     assert await deploy.read_states(*jobs) == dict.fromkeys(jobs, "succeeded")
 
 
 async def check_further_approval(deploy: Deploy, first: str, second: str) -> None:
-    """Today's verdict also covers captured variables and inner objects. Release 0.9.0 misses it, and asks once more."""
+    """A verdict also covers captured variables and inner objects."""
     await deploy.trigger("approved-further")
-    for client in [first, second] if second == OLD else [first]:
-        assert await deploy.work(client, "first") == []
-        await deploy.upgrade_if_too_old()
-        await deploy.retry("approved-further")
-    assert await deploy.work(second, "second") == ["pay-out-8"]
+    assert await deploy.work(first, "first") == []
+    await deploy.upgrade_if_too_old()
+    await deploy.retry("approved-further")
+    assert await deploy.finish(first, second) == ["pay-out-8"]
 
 
 async def check_other_arguments(deploy: Deploy) -> None:

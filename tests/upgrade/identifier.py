@@ -22,7 +22,6 @@ import uuid
 from typing import Any
 
 import pydantic
-from tenure import fingerprint
 from tenure._durable.definitions import Definition
 
 try:
@@ -37,6 +36,11 @@ try:
     from tenure._durable.journal.locations import find_location
 except ImportError:  # release 0.7.0
     from tenure._durable.journal.trails import find_trail as find_location
+
+try:  # The payloads of older releases are still recognized by this hash.
+    from tenure._base.fingerprint import hash_declared_fields as fingerprint
+except ImportError:
+    from tenure import fingerprint
 
 Text = type("Text", (str,), {})
 Number = type("Number", (int,), {})
@@ -160,7 +164,7 @@ def attempt(compute):
 async def identify(arguments, ids, earlier):
     def identify_as(kind, key=None):
         identity = Definition(ask, kind, None, key).identify(arguments, {}, earlier)
-        return f"{identity.hash.digest_step('', 0)} {identity.detail} {identity.caller.arguments}"
+        return f"{identity.hash.digest_step('', 0)} {identity.detail}"
 
     return {
         "step": attempt(lambda: identify_as("step")),

@@ -29,7 +29,11 @@ def identify(environment):
 def test_odd_arguments_keep_their_identities(release):
     released = identify(releases.get(release).environment)
     for ours, theirs in zip(identify({}), released, strict=True):
-        assert ours == theirs
+        # Arguments for which a release has no identity may have one today, if they are rows or marked.
+        rejected = {kind: theirs[kind] for kind in ("step", "effect") if isinstance(theirs[kind], list)}
+        if theirs["key"][0] == "AttributeError":  # It has read an unset field of an argument beside the key.
+            rejected["key"] = theirs["key"]
+        assert ours | rejected == theirs
 
     # The sample has accepted calls, rejected ones, and results that refer to messages.
     assert SEEDS < sum(isinstance(each["step"], str) for each in released) < len(released)
