@@ -214,7 +214,7 @@ async def test_unstorable_result_reaches_first_caller_only(client: tenure.Client
 
     key = f"lost/{why}"
 
-    @client.idempotent(key=lambda: key, on_owner_loss="unknown")
+    @client.idempotent(key=lambda: key, payload=dict, on_owner_loss="unknown")
     async def answer() -> object:
         nonlocal calls
         calls += 1

@@ -464,7 +464,7 @@ async def test_approver_sees_private_amounts_but_no_private_text(address, mail):
 
     async with triggered(address, lambda run: Refund(20 if run.attempt == 1 else 50).pay("ann", mail)) as job:
         for usd in (20, 50):
-            shown = {"self": {"_usd": usd, "_key": "***"}, "signing": "***", "to": "ann", "server": None}
+            shown = {"self": {"_usd": usd, "_key": "***"}, "to": "ann", "server": None}
             assert await approve_all(job) == [shown]
         await job.reaches("SUCCEEDED")
     assert mail.received == ["50-7"]

@@ -26,6 +26,7 @@ CLUSTER_MS = 1_000_000
 WAITS = "first finishes its open idempotency keys"
 
 
+@tenure.resource
 class Bot:
     """An agent whose leader sends messages by key. Those that start with "slow" last until ``finish`` is set."""
 

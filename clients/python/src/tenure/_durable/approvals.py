@@ -148,12 +148,10 @@ class Approval:
         if not further and not has_objects(copy):
             return {}, ""
         columns = {name: next(iter(it.values())) if len(it) == 1 else it for name, it in reader.columns.items()}
-        # The variables of a function from before the run are like private constants.
+        # The variables of a function from before the run are like constants of its code, which nobody is shown.
         constants = [name for name, each in sources.captured.items() if each.first and name not in named]
-        shown = {
-            name: show_copy(each, hides_private=True, is_hidden=name in constants)
-            for name, each in (further | columns).items()
-        }
+        inputs = ((name, each) for name, each in (further | columns).items() if name not in constants)
+        shown = {name: show_copy(each, hides_private=True) for name, each in inputs}
         shown = {name: each for name, each in shown.items() if name in named or each not in (None, {})}
         return shown, digest_copy([copy, columns])
 
