@@ -5,7 +5,7 @@
 import { rememberModules } from "./base/own-modules.js";
 
 export { Agent, type AgentOptions, type HandlerOptions, type ServeOptions } from "./api/agent.js";
-export { effect, meteredFetch, patient, step } from "./api/decorators.js";
+export { data, effect, meteredFetch, patient, resource, step } from "./api/decorators.js";
 export type { IdempotentOptions } from "./api/idempotent.js";
 export { logFields } from "./api/log-fields.js";
 export type { Handler, Run } from "./api/run.js";
@@ -13,7 +13,6 @@ export type { Cost } from "./base/amounts.js";
 export type { ChangeOptions } from "./base/audit.js";
 export type { Duration } from "./base/durations.js";
 export * from "./base/errors.js";
-export { data, resource } from "./base/inputs/marks.js";
 export type { Logger } from "./base/log.js";
 export { NotNow, type NotNowOptions, Permanent, Retry, type RetryOptions } from "./base/outcomes.js";
 export type { EffectOptions, KeyOptions } from "./durable/forms/decorators.js";

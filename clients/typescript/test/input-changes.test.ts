@@ -145,7 +145,7 @@ test("a change by another task during the call counts too", async () => {
 });
 
 test("an unmarked object that the call leaves behind is a change", async () => {
-  assert.match(await play(() => pay(new Shop(), set({ empty: new EventEmitter() }))), /Shop.empty, which.*\nheld/s);
+  assert.match(await play(() => pay(new Shop(), set({ empty: new WeakMap() }))), /Shop.empty, which.*\nheld/s);
 });
 
 test("a change inside another effect counts for the enclosing one", async () => {

@@ -2,6 +2,7 @@
 
 import assert from "node:assert/strict";
 import { AsyncLocalStorage } from "node:async_hooks";
+import { EventEmitter } from "node:events";
 import { readFileSync } from "node:fs";
 import { createServer, Agent as HttpAgent } from "node:http";
 import { Socket } from "node:net";
@@ -30,6 +31,7 @@ test("the known clients are resources", (t) => {
     controller: new AbortController(),
     signal: new AbortController().signal,
     console,
+    events: new EventEmitter(),
     fetch,
     metered: meteredFetch(),
     storage: new AsyncLocalStorage(),
@@ -61,7 +63,7 @@ test("the known clients are resources", (t) => {
 });
 
 test("a class that only has a client's name is not known", () => {
-  class Client {
+  class Client extends EventEmitter {
     customer = "ann";
     query(): void {}
   }

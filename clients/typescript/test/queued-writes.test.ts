@@ -10,9 +10,9 @@ import axios from "axios";
 import Bottleneck from "bottleneck";
 import PQueue from "p-queue";
 import { Pool } from "undici";
-import { effect, step } from "../src/index.js";
 import { runHandler } from "../src/integrations/testing/index.js";
 import { broadcast, listChannels, type Send, startChat } from "./support/chat.js";
+import { effect, step } from "./support/definitions.js";
 import { outcome } from "./support/occurrences.js";
 import { startSidecar } from "./support/sidecar.js";
 

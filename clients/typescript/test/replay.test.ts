@@ -3,8 +3,9 @@ import { once } from "node:events";
 import { after, before, describe, type TestContext, test } from "node:test";
 import { setImmediate as nextIteration } from "node:timers/promises";
 import { currentDurableRun } from "../src/durable/attachment.js";
-import { effect, type Handler, NotDone, NotNow, Permanent, Retry, type Run, step } from "../src/index.js";
+import { type Handler, NotDone, NotNow, Permanent, Retry, type Run } from "../src/index.js";
 import { currentRun } from "../src/jobs/current.js";
+import { effect, step } from "./support/definitions.js";
 import { outcome, settle, start, startMailServer } from "./support/occurrences.js";
 import { eventually, type Sidecar, startSidecar } from "./support/sidecar.js";
 

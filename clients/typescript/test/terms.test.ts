@@ -1,7 +1,6 @@
 /** The ends of a term's wait for open keys, and unusual answers of the cluster. Session and timers are in memory. */
 
 import assert from "node:assert/strict";
-import { resource } from "../src/base/inputs/marks.js";
 import { type TestContext, test } from "node:test";
 import { setImmediate as nextTurn } from "node:timers/promises";
 import { idempotent } from "../src/api/idempotent.js";
@@ -10,6 +9,7 @@ import { now } from "../src/base/clock.js";
 import { BeginOutcome } from "../src/base/generated/tenure/v1/dedup_pb.js";
 import { TermEnd } from "../src/base/generated/tenure/v1/election_pb.js";
 import { SwitchMode } from "../src/base/generated/tenure/v1/switch_pb.js";
+import { resource } from "../src/base/inputs/marks.js";
 import { silent } from "../src/base/log.js";
 import { type Lease, TenureError } from "../src/index.js";
 import type { Connection } from "../src/session/connection/types.js";

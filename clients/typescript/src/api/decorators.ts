@@ -2,7 +2,7 @@
 
 import type { EffectOptions, KeyOptions } from "../durable/forms/decorators.js";
 import type { MeteredFetchOptions } from "../models/metering/fetch.js";
-import { durable, metering, providers } from "./wiring.js";
+import { durable, marks, metering, providers } from "./wiring.js";
 
 /**
  * Wraps a function that is expensive but safe to repeat, such as a model call. Later attempts get the stored result.
@@ -31,6 +31,26 @@ export function effect<A extends unknown[], T, This = unknown>(
   options: NoInference<EffectOptions<A, Awaited<T>, This>> = {},
 ): (this: This, ...args: A) => Promise<Awaited<T>> {
   return durable().effect<A, T, This>(name, fn, options);
+}
+
+/**
+ * Marks a class whose instances say which work a call is, such as an order. As inputs, they are compared whole.
+ *
+ * Call it with the class, or use it as a class decorator. It also covers subclasses. All own fields count, whatever
+ * their names. Nothing can read `#private` fields, so a class that has any needs a `toJSON` method that returns them.
+ */
+export function data<T extends object>(target: T, _context?: unknown): T {
+  return marks().data(target);
+}
+
+/**
+ * Marks a class whose instances never say which work a call is, such as a client or a cache. They are never compared.
+ *
+ * Call it with the class, or use it as a class decorator. It also covers subclasses. It takes a single object or
+ * function too. The variables that a marked function captures are not compared.
+ */
+export function resource<T extends object>(target: T, _context?: unknown): T {
+  return marks().resource(target);
 }
 
 /** Returns a `fetch` for the OpenAI, Anthropic and AI SDKs. One serves all runs of a process. */

@@ -8,7 +8,6 @@ import { type Duration, toMs } from "../base/durations.js";
 import { AgentClosed, InvalidArgument, LimitReached, NotFound, RecordMismatch, SessionLost } from "../base/errors.js";
 import { BeginOutcome, OwnerLossPolicy } from "../base/generated/tenure/v1/dedup_pb.js";
 import type { Callee, Fingerprint } from "../base/inputs/fingerprints.js";
-import { resource } from "../base/inputs/marks.js";
 import type { Logger } from "../base/log.js";
 import { withOwnModules } from "../base/own-modules.js";
 import type { Place } from "../durable/forms/run-keys.js";
@@ -16,7 +15,7 @@ import type { RunContext } from "../jobs/context.js";
 import type { Connection, Session } from "../session/connection/types.js";
 import type { ErrorOutcome } from "../session/records/error-outcomes.js";
 import { ANSWER_MS, Attempt, type Policy, replay } from "../session/records/records.js";
-import { currentContext, currentTerm, durable, jobs } from "./wiring.js";
+import { currentContext, currentTerm, durable, jobs, marks } from "./wiring.js";
 
 const USAGE = "agent.idempotent(fn, { key: (...args) => string })";
 /** The longest wait that the cluster accepts in one request. */
@@ -87,7 +86,7 @@ export function idempotent<A extends unknown[], T>(
   const { Callee, PARTS_BYTES } = fingerprints();
   const callee = new Callee(fn, agent, options.payload !== undefined);
 
-  return resource(async function (this: unknown, ...args: A): Promise<T> {
+  return marks().resource(async function (this: unknown, ...args: A): Promise<T> {
     const key = options.key(...args);
     if (typeof key !== "string" || /\p{Surrogate}/u.test(key)) throw invalid("key", "key must return valid text");
     const payload = options.payload ? options.payload(...args) : defaultPayload(args);

@@ -17,6 +17,7 @@ export const jobs = part<typeof import("../jobs/index.js") & typeof import("./ru
   ...require("../jobs/index.js"),
   ...require("./run.js"),
 }));
+export const marks = part<typeof import("../base/inputs/marks.js")>(() => require("../base/inputs/marks.js"));
 export const durable = part<typeof import("../durable/index.js")>(() => require("../durable/index.js"));
 export const providers = part<typeof import("../models/providers/deferrals.js")>(() =>
   require("../models/providers/deferrals.js"),

@@ -3,7 +3,7 @@
 import { AsyncLocalStorage } from "node:async_hooks";
 import { setTimeout as sleep } from "node:timers/promises";
 import { compileFunction } from "node:vm";
-import { data, resource, ApprovalRejected, effect, NotNow, step } from "../../src/index.js";
+import { ApprovalRejected, data, effect, NotNow, resource, step } from "../../src/index.js";
 import { AgentRun, type Body } from "./agents.js";
 import { type Process, Rejection, readAnswer, Timeout } from "./services.js";
 import {

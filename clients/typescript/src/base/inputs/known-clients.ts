@@ -1,5 +1,6 @@
 /** The clients that are resources without a mark. docs/guide/typescript.md lists their packages. */
 
+import { EventEmitter } from "node:events";
 import { get } from "../properties.js";
 
 /**
@@ -47,8 +48,12 @@ for (const entry of Object.values(KNOWN_CLIENTS).flat()) {
   methodsByClass.set(name, [...(methodsByClass.get(name) ?? []), path]);
 }
 
-/** Returns whether a value is a known client. `className` is that of its class, or of a base class. */
+/**
+ * Returns whether a value is a known client. `className` is that of its class, or of a base class.
+ * A subclass of `EventEmitter` is none, because an application's own classes extend that.
+ */
 export function isKnownClient(value: object, className: string): boolean {
+  if (value === globalThis.fetch || Object.getPrototypeOf(value) === EventEmitter.prototype) return true;
   // A strict proxy around settings throws for an unknown name. A mock's proxy has its names only when they are read.
   const mayHave = ([name = ""]: string[]) => typeof value === "function" || name in value;
   const hasMethod = (path: string[]) => mayHave(path) && typeof get(value, ...path) === "function";

@@ -1,4 +1,4 @@
-/** The marks that say whether the instances of a class are compared when they are a call's inputs. */
+/** The marks that say whether the instances of a class are compared when they are a call's inputs. See api/decorators.ts. */
 
 import { invalid, wrongValue } from "../arguments.js";
 import { isKnownClient } from "./known-clients.js";
@@ -15,13 +15,7 @@ const TRANSPARENT = /^(Object|Array|Set|Map|Error|EventTarget)$/;
 const marks = new WeakMap<object, Mark>();
 const hiddenStates = new WeakMap<object, boolean>();
 
-/**
- * Marks a class whose instances say which work a call is, such as an order. As inputs, they are compared whole.
- *
- * Call it with the class, or use it as a class decorator. It also covers subclasses. All own fields count, whatever
- * their names. Nothing can read `#private` fields, so a class that has any needs a `toJSON` method that returns them.
- */
-export function data<T extends object>(target: T, _context?: unknown): T {
+export function data<T extends object>(target: T): T {
   const prototype = findPrototype(target);
   if (!prototype) throw wrongValue("the argument of data", "a class", typeof target);
   if (!canBeData(prototype)) {
@@ -32,13 +26,7 @@ export function data<T extends object>(target: T, _context?: unknown): T {
   return target;
 }
 
-/**
- * Marks a class whose instances never say which work a call is, such as a client or a cache. They are never compared.
- *
- * Call it with the class, or use it as a class decorator. It also covers subclasses. It takes a single object or
- * function too. The variables that a marked function captures are not compared.
- */
-export function resource<T extends object>(target: T, _context?: unknown): T {
+export function resource<T extends object>(target: T): T {
   if (Object(target) !== target) throw wrongValue("the argument of resource", "a class or an object", typeof target);
   marks.set(target, "resource");
   marks.set(findPrototype(target) ?? target, "resource");
@@ -56,7 +44,7 @@ export function findMark(value: object): Mark | undefined {
     if (mark) return mark;
     if (each !== value && isKnownClient(value, each.constructor?.name)) return "resource";
   }
-  return value === globalThis.fetch ? "resource" : undefined;
+  return undefined;
 }
 
 export const isResource = (value: unknown): boolean =>
