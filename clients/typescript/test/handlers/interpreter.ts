@@ -3,8 +3,11 @@
 import { AsyncLocalStorage } from "node:async_hooks";
 import { setTimeout as sleep } from "node:timers/promises";
 import { compileFunction } from "node:vm";
-import { data, resource, ApprovalRejected, effect, NotNow, step } from "../../src/index.js";
+import { ApprovalRejected, effect, NotNow, step } from "../../src/index.js";
+import type { Connection } from "../../src/session/connection/types.js";
 import { AgentRun, type Body } from "./agents.js";
+import { Api, buildArgument, buildCustomer, type Customer, OpaqueApi } from "./inputs.js";
+import { refund } from "./refunds.js";
 import { type Process, Rejection, readAnswer, Timeout } from "./services.js";
 import {
   type Agent,
@@ -49,12 +52,13 @@ function chooseVaries(): object {
 interface Input {
   site: string;
   value: string;
-  amount?: number;
+  amount?: unknown;
   wording?: number;
 }
 interface Behaviour {
   body: () => Promise<unknown>;
   lookup: () => string | undefined;
+  amount: number;
 }
 type Wrapped = (this: never, input: Input) => Promise<unknown>;
 type Work = (item: string) => Promise<string>;
@@ -70,16 +74,6 @@ class Refusal extends Error {
 /** The signal of the race in which a call is made. */
 const raceSignal = new AsyncLocalStorage<AbortSignal>();
 
-class Account {
-  constructor(readonly amount: number) {}
-}
-
-class Customer {
-  total = 0;
-
-  constructor(readonly number: number) {}
-}
-
 /** Inside the fallback for a timeout: the answer of its "instead" events. */
 const replaced = new AsyncLocalStorage<string | undefined>();
 
@@ -94,26 +88,6 @@ const functions: Record<string, Wrapped> = {
   ask: step("ask", perform),
   outer_step: step("outer_step", perform),
 };
-
-class Api {
-  constructor(readonly customer: string) {}
-}
-
-class OpaqueApi {
-  readonly #customer: string;
-
-  constructor(customer: string) {
-    this.#customer = customer;
-  }
-
-  authorize(): string {
-    return this.#customer;
-  }
-}
-
-// Released clients before 0.11.0 have no marks.
-for (const each of [Account, Customer, Api]) data?.(each);
-resource?.(OpaqueApi);
 
 const fetchWith = step("fetch", (_api: object, _path: string) => behaviour.getStore()?.body(), {
   key: (_api, path) => path,
@@ -142,8 +116,8 @@ function defineCaller(line: number): Caller {
   return callers[line];
 }
 
-function isHigh(this: Account | undefined, input: Input): boolean {
-  return (this?.amount ?? input.amount ?? 0) > APPROVAL_ABOVE;
+function isHigh(): boolean {
+  return (behaviour.getStore()?.amount ?? 0) > APPROVAL_ABOVE;
 }
 
 /** Identical calls with different customers are rejected, so each such step has its own name. */
@@ -164,7 +138,7 @@ export function defineFunctions(plan: Case): void {
 }
 
 function defineEffect(name: string): Wrapped {
-  return effect<[Input], unknown, Account | undefined>(name, perform, {
+  return effect<[Input], unknown, Customer | undefined>(name, perform, {
     ...(name.includes("keyed") && { key: "site", ...VARIES }),
     inDoubt: name.includes("lookup") ? () => behaviour.getStore()?.lookup() : "throw",
     approval: name.includes("asks") && isHigh,
@@ -203,8 +177,9 @@ export class Interpreter {
 
   constructor(readonly process: Process) {}
 
-  async handle(): Promise<void> {
+  async handle(connection: Connection): Promise<void> {
     try {
+      for (const each of this.process.services.plan.refunds) await refund(this.process, connection, each);
       await this.#runBlock(this.process.services.plan.body, "", "");
       for (const task of this.#tasks) await task;
       await this.process.end();
@@ -341,9 +316,13 @@ export class Interpreter {
     return isTrue(node, this.process.attempt) ? 2 : 1;
   }
 
+  #readAmount(node: Effect): number {
+    return node.amounts[this.process.attempt - 1] ?? node.amounts.at(-1) ?? 0;
+  }
+
   #findCustomer(node: Step | Effect, site: string): Customer {
     const key = node.kind === "step" && node.identical ? nameOf(node) : `${functionOf(node)} ${site}`;
-    const customer = this.#customers.get(key) ?? new Customer(this.#readInput(node));
+    const customer = this.#customers.get(key) ?? buildCustomer(node, this.#readInput(node));
     this.#customers.set(key, customer);
     return customer;
   }
@@ -357,7 +336,8 @@ export class Interpreter {
     const call = defineCaller(this.process.services.plan.shares_lines ? 0 : node.label);
     const lookup = () =>
       node.kind === "effect" ? this.#tally(node, site, this.process.findReceipt(node, site, value)) : undefined;
-    return behaviour.run({ body, lookup }, () => call(...this.#bind(node, site, value)));
+    const amount = node.kind === "effect" ? this.#readAmount(node) : 0;
+    return behaviour.run({ body, lookup, amount }, () => call(...this.#bind(node, site, value)));
   }
 
   /** Returns the function, the `this` and the arguments of a call. */
@@ -368,11 +348,12 @@ export class Interpreter {
     const { attempt } = this.process;
     let self: object | undefined;
     if (node.kind === "effect") {
-      const amount = node.amounts[attempt - 1] ?? node.amounts.at(-1) ?? 0;
-      Object.assign(input, { amount: node.is_method ? 0 : amount, wording: node.reworded ? attempt : 0 });
-      if (node.is_method) self = new Account(amount);
+      const amount = this.#readAmount(node);
+      input.amount = node.is_method || node.carrier ? 0 : buildArgument(amount, node.shape);
+      input.wording = node.reworded ? attempt : 0;
+      if (node.is_method) self = buildCustomer(node, amount);
     }
-    if (node.carrier === "argument") input.amount = this.#readInput(node);
+    if (node.carrier === "argument") input.amount = buildArgument(this.#readInput(node), node.shape);
     else if (node.carrier) self = this.#findCustomer(node, site);
     return [functions[nameOf(node)], self, node.kind === "step" && node.identical ? [] : [input]];
   }

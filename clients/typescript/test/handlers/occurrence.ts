@@ -12,8 +12,9 @@ import { Store } from "../../src/integrations/testing/store.js";
 import type { Session } from "../../src/session/connection/types.js";
 import { Replica } from "../../src/session/replica.js";
 import { defineFunctions, Interpreter, TICK_MS } from "./interpreter.js";
-import { Process, Services } from "./services.js";
-import type { Case } from "./trees.js";
+import { answerRefund } from "./refunds.js";
+import { Process, type RefundRecord, Services } from "./services.js";
+import { type Case, REFUND_PREFIX } from "./trees.js";
 import { runInVirtualTime } from "./virtual-time.js";
 
 const KEY = "generated";
@@ -157,7 +158,7 @@ export class Occurrence {
     if (!has_waits) Object.assign(connection, { quietMs: 0 });
     Order.prototype.expect = has_waits ? expectInOrder : () => {};
     const process = new Process(this.#services, run.attempt, cluster.crash, () => replica.handOver());
-    const handler = () => new Interpreter(process).handle();
+    const handler = () => new Interpreter(process).handle(connection);
     const replica = new Replica(connection, silent);
     serveJobs(replica, new Map([[run.job, { handler }]]), 1);
     this.#notices.clear();
@@ -172,7 +173,9 @@ export class Occurrence {
     const intercepted = async (name: string, request: { key?: string } & Partial<ReportCallsRequest>) => {
       for (const { notice } of request.calls ?? []) this.#notices.add(notice);
       if (WRITES.includes(name) || REPORTS.includes(name)) await process.passMoment();
-      const response = await call(name, request);
+      const response = request.key?.startsWith(REFUND_PREFIX)
+        ? answerRefund(this.#services.refunds, name, request as RefundRecord)
+        : await call(name, request);
       if (WRITES.includes(name)) await process.passMoment();
       if (request.key && process.countTicks(request.key) > 1) await sleep(TICK_MS / 2);
       return response;

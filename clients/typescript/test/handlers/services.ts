@@ -12,6 +12,12 @@ interface Event {
   answer?: string;
 }
 
+export interface RefundRecord {
+  key: string;
+  fingerprint: Uint8Array;
+  result?: Uint8Array;
+}
+
 export class Rejection extends NotDone {}
 export class Timeout extends Error {}
 
@@ -29,6 +35,7 @@ export const readAnswer = (result: unknown): string => String(typeof result === 
 export class Services {
   readonly events: Event[] = [];
   readonly visits = new Map<string, number>();
+  readonly refunds = new Map<string, RefundRecord>();
   answers = 0;
   moments = 0;
   /** The failed attempts since the operator's last retry, which the double does not count. */

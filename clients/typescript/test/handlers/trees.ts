@@ -7,12 +7,17 @@ export interface Call {
   takes_value: boolean;
 }
 
+export type Shape = "" | "private" | "list" | "float" | "credential" | "nested";
+
 interface Decorated extends Call {
-  /** No closure is an input here, so that customer is `this` too. */
+  /** Only a refund captures its customer. For a step or an effect, that customer is `this` too. */
   carrier: "" | "argument" | "self" | "closure";
   flips: number[];
   tallies: boolean;
+  shape: Shape;
 }
+
+export type Refund = Pick<Decorated, "label" | "carrier" | "flips" | "shape">;
 
 export interface Step extends Decorated {
   kind: "step";
@@ -130,6 +135,7 @@ export interface Case {
   timing: number;
   attempts_max: number;
   shares_lines: boolean;
+  refunds: Refund[];
   has_waits: boolean;
 }
 
@@ -138,6 +144,7 @@ export const POOL_SIZE = 2;
 export const TRIES = 2;
 export const SLOW_ATTEMPTS = 4;
 export const APPROVAL_ABOVE = 100;
+export const REFUND_PREFIX = "refund-";
 const VALUE_MAX = 24;
 const ADLER_MODULUS = 65_521;
 
@@ -156,7 +163,7 @@ export function functionOf(node: Step | Effect | Nested | Turn | Agent): string 
   return [node.verb, ...options.filter(Boolean)].join("_");
 }
 
-export function isTrue(node: Condition | Return | Decorated, attempt: number): boolean {
+export function isTrue(node: Condition | Return | Refund, attempt: number): boolean {
   return node.flips.filter((each) => each <= attempt).length % 2 === 1;
 }
 
