@@ -16,6 +16,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Callable, Mapping
+from contextlib import suppress
 from typing import NamedTuple
 
 from tenure._base import errors
@@ -127,8 +128,9 @@ class Approval:
         else:
             key = digest([effect, named])
         verdict = self._state.decisions.get(key)
-        if verdict is None and whole and plain.keys() == named.keys():
-            verdict = self._find_older_verdict(named, instance)
+        if verdict is None and whole:
+            with suppress(TypeError, ValueError, RecursionError):  # No older release could ask about such arguments.
+                verdict = self._find_older_verdict(named, instance)
         return _Subject(key, further | plain, verdict)
 
     def _read_inputs(self, named: Mapping[str, object]) -> tuple[dict[str, object], str]:
@@ -145,7 +147,7 @@ class Approval:
         further = {name: each for name, each in copy.items() if name not in named or not can_digest(named[name])}
         if not further and not has_objects(copy):
             return {}, ""
-        columns = {name: each if each[1:] else each[0] for name, each in reader.columns.items()}
+        columns = {name: next(iter(it.values())) if len(it) == 1 else it for name, it in reader.columns.items()}
         # The variables of a function from before the run are like private constants.
         constants = [name for name, each in sources.captured.items() if each.first and name not in named]
         shown = {
@@ -166,8 +168,8 @@ class Approval:
         if not any(each.effect in (effect, "") and "." not in each.key for each in verdicts.values()):
             return None
         assert self._call.inputs is not None
-        further = self._call.inputs.older.read((), hides_clocks=True)
-        return next(filter(None, map(verdicts.get, list_released_keys(effect, named, instance, further))), None)
+        keys = list_released_keys(effect, named, instance, self._call.inputs.older.list_shown())
+        return next(filter(None, map(verdicts.get, keys)), None)
 
     def _check_self_is_stable(self, key: str) -> None:
         """Raise if people keep deciding this call, and each verdict is voided by new values of ``self``."""
