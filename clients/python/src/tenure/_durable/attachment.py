@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from contextvars import Context
 from weakref import WeakValueDictionary
 
@@ -55,6 +56,8 @@ def enter(run: ActiveRun, handler: object) -> None:
     state.changes.find_reachable = state.long_lived.find
     if run.message.may_have_steps or run.message.has_effects:
         state.changes.older.update(state.long_lived.find())
+    if "tenure._models.loops.tools" in sys.modules:  # Only an adapter's tools ask.
+        state.long_lived.note_functions(state.connection)
 
 
 def current_run() -> RunState | None:

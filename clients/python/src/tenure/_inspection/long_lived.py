@@ -6,10 +6,12 @@ Agent loops ask, because a replay restores no state into such an object. So do t
 from __future__ import annotations
 
 import contextvars
+import functools
 import sys
 from collections import deque
 from types import CodeType, FrameType, FunctionType, ModuleType
 from typing import Any
+from weakref import WeakKeyDictionary, WeakSet
 
 from tenure._base.runtime.host_process import inspection
 from tenure._inspection.changes.objects import SCALARS, is_library
@@ -23,6 +25,14 @@ _HUBS = {"tenure", "asyncio", "_asyncio", "logging", "threading", "typing", "pyd
 _SCHEMAS = ("django.db.models.options", "django.db.models.fields", "django.db.backends")
 # The globals of these packages' functions hold none of the application's data, and lead to thousands of objects.
 _LIBRARIES = {"django", "pandas", "numpy", "psycopg", "asyncpg", "httpx", "requests", "pydantic", "pydantic_ai"}
+_FUNCTIONS = (FunctionType, functools.partial)
+_older_functions: WeakSet[object] = WeakSet()
+_searched: WeakKeyDictionary[object, set[int]] = WeakKeyDictionary()  # the ids of handlers, by connection
+
+
+def is_older_function(value: object) -> bool:
+    """Return whether a function is known to have existed before a run of this process started."""
+    return type(value) in _FUNCTIONS and value in _older_functions
 
 
 class LongLived:
@@ -32,6 +42,14 @@ class LongLived:
         self._starts = [] if handler is None else [handler, *contextvars.copy_context().values()]
         self._package = str(getattr(getattr(handler, "func", handler), "__module__", "")).partition(".")[0]
         self._objects: dict[int, object] | None = None
+        self._handler_id = id(getattr(handler, "__func__", handler))
+
+    def note_functions(self, connection: object) -> None:
+        """Remember which functions exist, before the handler can add any. Only its first run needs a search for it."""
+        searched = _searched.setdefault(connection, set())
+        if self._handler_id not in searched or self._objects is not None:
+            _older_functions.update(each for each in self.find().values() if type(each) in _FUNCTIONS)
+            searched.add(self._handler_id)
 
     def is_own(self, module: str) -> bool:
         """Return whether a module belongs to the application, which may be installed like a library."""
