@@ -11,6 +11,7 @@ import json
 import threading
 import traceback
 from collections.abc import Callable, Collection
+from types import SimpleNamespace
 from typing import Annotated, Any
 from uuid import uuid4
 
@@ -43,14 +44,16 @@ except ImportError as error:
 
 __all__ = ["TenureMiddleware"]
 
-FRAMEWORK = Framework(
-    answers=(Answer, GraphInterrupt, ParentCommand),
-    contexts=(ToolRuntime,),
-    paths={"context": "runtime.context", "config": "config", "state": ""},
-)
-
 Handler = Callable[[Any], Any]
 _starting = threading.Lock()
+
+
+def _name_field(key: str) -> str:
+    """Return the name that ``varies`` has for a key of `_list_data`."""
+    return "context" if key == "runtime.context" else key if key.startswith("config.") else f"state.{key}"
+
+
+FRAMEWORK = Framework((Answer, GraphInterrupt, ParentCommand), (ToolRuntime,), _name_field)
 
 
 class _State(AgentState):
@@ -126,8 +129,6 @@ class TenureMiddleware(AgentMiddleware):
         # A sub-agent inherits files whose names and times can be new in a replay. Its enclosing call identifies it.
         data = None if is_delegated() else _list_data(run, request, config)
         key = self._key(state, runtime) if callable(self._key) else self._key
-        channels = {name: each for name, each in state.items() if name not in ("messages", "structured_response")}
-        inputs = {"context": runtime.context, "config": list_configured(config) or None, "state": channels or None}
         loop = Loop.start(
             FRAMEWORK,
             _find_name(graph, config),
@@ -135,7 +136,7 @@ class TenureMiddleware(AgentMiddleware):
             data,
             key,
             state=list_loop_state(runtime, config),
-            inputs={} if data is None else inputs,
+            inputs={} if data is None else _list_inputs(request, config),
             varies=self._varies,
         )
         assert loop is not None
@@ -163,6 +164,13 @@ def _list_data(run: RunState, request: Any, config: Any) -> dict[str, object]:
     passed = {f"config.{name}": each for name, each in list_configured(config).items()}
     channels = stabilize({**request.state, "messages": None, "structured_response": None})
     return {**passed, **channels, "runtime.context": identify_data(run, request.runtime.context)}
+
+
+def _list_inputs(request: Any, config: Any) -> dict[str, object]:
+    """Return the same data by the names that ``varies`` uses. As objects, the dicts may get a field in a deploy."""
+    channels = {name: each for name, each in request.state.items() if name not in ("messages", "structured_response")}
+    dicts = {"config": list_configured(config), "state": channels}
+    return {"context": request.runtime.context} | {name: SimpleNamespace(**each) for name, each in dicts.items()}
 
 
 def _list_restored_calls(
@@ -202,6 +210,7 @@ async def _call_model(
         loop.check()
         return [store(response.result), response.structured_response]
 
+    loop.note_tools(find_function(each, driver) for each in request.tools)
     messages = request.state["messages"]
     await _record_raised_calls(loop, graph, driver, messages)
     await loop.enter(driver, await describe_prompt(loop, driver, request, graph.agent, is_agent_new=is_agent_new))

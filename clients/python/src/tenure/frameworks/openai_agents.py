@@ -247,6 +247,7 @@ class _Config(agents.RunConfig):
 
     async def turn(self, ask: Callable[[], Awaitable[dict[str, Any]]], request: dict[str, Any]) -> Any:
         """Run a model call as the loop's next turn, and return its response."""
+        self.loop.note_tools(_find_function(each) for each in request["tools"] if isinstance(each, agents.FunctionTool))
         self.tools = [_record(self, each) for each in request["tools"]]
         prompt = read_prompt(self.loop, self.agent, request["system_instructions"], request["prompt"], request["input"])
         stored = await self.loop.turn(
@@ -437,11 +438,7 @@ def _copy_as_raising(tool: Any, **fields: Any) -> Any:
 
 async def _invoke(config: _Config, tool: Any, agent: Any, context: Any, text: str) -> Any:
     """Call the user's tool so that it raises its errors. An ``agent`` behind the tool gets a loop of its own."""
-    loop = (
-        None
-        if agent is None
-        else _start_loop(agent, messages=[], context=context, data=None, key=config.key, varies=config.loop.varies)
-    )
+    loop = None if agent is None else _start_loop(agent, [], context, None, config.key, config.loop.varies)
     if loop is None:
         context.run_config = config.given
     else:

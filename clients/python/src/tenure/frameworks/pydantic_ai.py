@@ -432,6 +432,11 @@ class _Tools(ai.WrapperToolset):
     loop: Loop
     one_write: frozenset[str]
 
+    async def get_tools(self, ctx: ai.RunContext) -> dict[str, ai.ToolsetTool]:
+        tools: dict[str, ai.ToolsetTool] = await super().get_tools(ctx)
+        self.loop.note_tools(map(_find_function, tools.values()))
+        return tools
+
     async def call_tool(self, name: str, tool_args: dict[str, Any], ctx: ai.RunContext, tool: ai.ToolsetTool) -> Any:
         """Run a tool call through the loop. Return its result or raise its answer, the same live and in a replay."""
         if tool.tool_def.tool_kind in ("tool-search", "capability-load"):  # These only change the run's own state.

@@ -48,7 +48,7 @@ from tenure._models.loops.identity import digest_texts
 from tenure._models.loops.numbering import Numbering, Seat
 from tenure._models.loops.prompts import Prompt
 from tenure._models.loops.shared_data import identify_data, remember_data
-from tenure._models.loops.tools import ADAPTER, Kind, ToolCall, find_stop, tool_key
+from tenure._models.loops.tools import ADAPTER, Kind, ToolCall, find_stop, freeze_variables, tool_key
 from tenure._session.records.records import begin_record
 from tenure.v1 import job_pb2
 
@@ -61,8 +61,8 @@ class Framework:
     answers: tuple[type[Exception], ...] = ()
     # The classes of the context that the framework passes to tools. In a decorated function, one stands for its loop.
     contexts: tuple[type, ...] = ()
-    # Where each of a loop's inputs is in its data, unless they are the same.
-    paths: Mapping[str, str] | None = None
+    # If a loop has several inputs, its data is a dict. This returns the name that ``varies`` has for each key.
+    name_field: Callable[[str], str] = str
 
 
 class Loop:
@@ -107,14 +107,12 @@ class Loop:
                 remember_data(run, data)
         loop = cls(run, framework, agent or "agent", subject, key)
         loop.varies = varies
-        given = (state or {}) if inputs is None else inputs
-        if key is None and any(each is not None for each in given.values()):
-            call = Call("", f"the agent {loop._agent!r}")
-            own_inputs = run.read_inputs(call, Sources(given, varies=varies, decorator=ADAPTER))
-            loop._dependencies = Dependencies(
-                own_inputs, parts[0], parts[1], framework.paths or dict.fromkeys(given, "")
-            )
         loop._roots = loop._with_roots(state)
+        if key is None:
+            sources = Sources((state or {}) if inputs is None else inputs, varies=varies, decorator=ADAPTER)
+            own = run.read_inputs(Call("", f"the agent {loop._agent!r}"), sources, is_loop=True)
+            objects = [each.value for each in loop._roots]
+            loop._dependencies = Dependencies(run, loop._call, own, objects, *parts, framework.name_field)
         loop._roots = loop._with_roots(counters, is_counter=True)
         return loop
 
@@ -155,15 +153,30 @@ class Loop:
         return numbering
 
     async def _choose_numbering(self, driver: Driver) -> None:
-        """Go back to a recorded loop whose dependencies differ only where they may."""
+        """Go back to a failed or a recorded loop whose dependencies differ only where they may."""
 
         async def is_recorded(subject: str) -> bool:
             return await self._find_numbering(subject).has_seats(self._run, driver)
 
-        if self._dependencies is not None and not self._has_subject:
-            subject = await self._dependencies.choose_subject(self._run, driver, self._call, is_recorded)
-            self._numbering = self._find_numbering(subject)
-            self._has_subject = True
+        if self._dependencies is None or self._has_subject:
+            return
+        for numbering in self._list_siblings():
+            failed = numbering.find_failed(self._dependencies)
+            # Release 0.10.0 has recorded a second try as another loop if tools had changed its subject.
+            if failed and (numbering is self._numbering or not await self._numbering.has_seats(self._run, driver)):
+                self._numbering, self._dependencies = numbering, failed
+                break
+        else:
+            self._numbering = self._find_numbering(await self._dependencies.choose_subject(driver, is_recorded))
+        self._has_subject = True
+
+    def _list_siblings(self) -> list[Numbering]:
+        return list((self._call.parent or self._run.root).loops.values())
+
+    def note_tools(self, functions: Iterable[object]) -> None:
+        """Take the user's functions of an agent's tools. An adapter calls this before any of them runs."""
+        for each in functions:
+            freeze_variables(each, self.varies)
 
     def predates(self, value: object) -> bool:
         """Return whether an object is known to have existed before this attempt."""
@@ -203,7 +216,9 @@ class Loop:
             self._link_stop_to_calls(stop, error)
         if self._seat is not None:
             self._seat.is_taken = False  # If the handler tries the loop again, it replays this one.
-            self._seat.objects = {} if self._dependencies is None else self._dependencies.inputs.values
+            if self._dependencies is not None:
+                self._dependencies.note_failure()
+                self._seat.failed = self._dependencies
 
     def _link_stop_to_calls(self, stop: BaseException, error: BaseException) -> None:
         """Record that the calls which have raised ``error`` have also raised ``stop``, which ``error`` wraps.
@@ -487,33 +502,26 @@ class Loop:
         """Take a recorded or a new seat. Show a notice if it was recorded with another prompt."""
         run = self._run
         has_key = self._key is not None
-        siblings = list((self._call.parent or run.root).loops.values())
-        is_alone = not any(each.has_turns for each in siblings if each is not self._numbering)
+        is_alone = not any(each.has_turns for each in self._list_siblings() if each is not self._numbering)
         inputs = None if self._dependencies is None else self._dependencies.inputs
         seat = await self._numbering.take(run, driver, None if has_key else prompt, inputs, is_alone=is_alone)
         self._adopt_seat(seat)
-        if self._dependencies is not None:
-            await self._compare_dependencies(driver, seat, self._dependencies)
-        if not has_key and seat.has_changed(prompt):
-            run.calls.notice(job_pb2.CALL_NOTICE_OTHER_PROMPT, self._agent, "", self._call.key)
-            # Today's date stays a notice, because any retry can pass midnight. Other input can name another customer.
-            if seat.has_other_input(prompt) and not self._numbering.is_confirmed(seat):
-                await self._hold_for_prompt(driver, seat)
-        return seat
-
-    async def _compare_dependencies(self, driver: Driver, seat: Seat, dependencies: Dependencies) -> None:
-        run = self._run
-        if seat.is_new:
-            run.facts.new_loop = run.facts.new_loop or dependencies.advice
-        about = Call(run.key(f"loop-{self._call.key}"), f"the agent {self._agent!r}")
-        about.inputs = dependencies.inputs
         try:
-            await check_inputs(run, driver, about, seat.list_other(dependencies.inputs))
+            if other := seat.list_other(inputs):
+                about = Call(run.key(f"loop-{self._call.key}"), f"the agent {self._agent!r}")
+                about.inputs = inputs
+                await check_inputs(run, driver, about, other)
+            if not has_key and seat.has_changed(prompt):
+                run.calls.notice(job_pb2.CALL_NOTICE_OTHER_PROMPT, self._agent, "", self._call.key)
+                # Today's date stays a notice, as any retry can pass midnight. Other input can name another customer.
+                if seat.has_other_input(prompt) and not self._numbering.is_confirmed(seat):
+                    await self._hold_for_prompt(driver)
         except BaseException:
             seat.is_taken = False  # Otherwise another try of the loop would record a new one.
             raise
+        return seat
 
-    async def _hold_for_prompt(self, driver: Driver, seat: Seat) -> None:
+    async def _hold_for_prompt(self, driver: Driver) -> None:
         why = (
             f"the prompt of agent {self._agent} has changed in more than a date, so its recorded turns may be about "
             "other work. Accepting continues those turns under the new prompt. Load the prompt's data in a step, and "
@@ -521,11 +529,7 @@ class Loop:
             "loop is unfinished, because a new key starts it again"
         )
         about = Call(self._run.key(f"loop-{self._call.key}"), self._agent)
-        try:
-            await hold_unless_accepted(self._run, driver, about, why)
-        except BaseException:
-            seat.is_taken = False  # Otherwise another try of the loop would record a new one.
-            raise
+        await hold_unless_accepted(self._run, driver, about, why)
 
     async def _resume(self, driver: Driver) -> Seat | None:
         """Continue a conversation that the framework has restored from a checkpoint, and return its seat.

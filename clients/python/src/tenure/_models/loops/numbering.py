@@ -18,7 +18,7 @@ from __future__ import annotations
 import dataclasses
 import functools
 import threading
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from concurrent.futures import Future
 
 from tenure._base import errors
@@ -28,6 +28,7 @@ from tenure._durable.inputs import Inputs
 from tenure._durable.state import RunState
 from tenure._durable.steps import MISSING, Step
 from tenure._inspection.identity.arguments import digest
+from tenure._models.loops.dependencies import Dependencies
 from tenure._models.loops.prompts import Prompt, PromptDigests
 from tenure._models.loops.times import PromptTimes, list_moments, may_replay, read_times
 
@@ -48,17 +49,12 @@ class Seat:
     is_taken: bool = False
     is_finished: bool = False
     is_withdrawn: bool = False
-    is_new: bool = False  # True if this attempt has added it
     inputs: str = ""  # the digests of its loop's dependencies
-    objects: Mapping[str, object] = dataclasses.field(default_factory=dict)  # those of a loop that has failed here
+    failed: Dependencies | None = None  # those of a loop that has failed here in this attempt
 
     def list_other(self, inputs: Inputs | None) -> list[str]:
-        """Return the dependencies that differ. A loop that is tried again may have changed its own objects."""
-        if inputs is None:
-            return []
-        return inputs.list_other(
-            self.inputs, [name for name, it in self.objects.items() if it is inputs.values.get(name)]
-        )
+        """Return the dependencies that differ."""
+        return [] if inputs is None else inputs.list_other(self.inputs)
 
     @property
     def has_stored_input(self) -> bool:
@@ -141,7 +137,8 @@ class Numbering:
             seat.is_taken = True
         try:
             if not candidates:
-                seat.inputs = "" if inputs is None else inputs.digests
+                if inputs is not None and any(each is not None for each in inputs.copy.values()):
+                    seat.inputs = inputs.digests
                 await self._save(run, driver, seat, prompt, times)
         except BaseException:
             seat.is_taken = False
@@ -167,6 +164,11 @@ class Numbering:
         await self._load(run, driver)
         return bool(self._seats)
 
+    def find_failed(self, dependencies: Dependencies) -> Dependencies | None:
+        """Return the dependencies of the failed loop that a starting one tries again, if any."""
+        failed = (each.failed for each in self._list_free() if each.failed is not None)
+        return next(filter(dependencies.is_retry_of, failed), None)
+
     async def list_free(self, run: RunState, driver: Driver) -> list[Seat]:
         await self._load(run, driver)
         return self._list_free()
@@ -179,7 +181,7 @@ class Numbering:
         replaced = {each.replaces for each in self._seats if each.is_taken}
         for_other_times = [each for each in self._list_free() if each.prompt == prompt]
         left = (each.number for each in for_other_times + self._list_unclaimed() if each.number not in replaced)
-        seat = Seat(len(self._seats), prompt, replaces=next(left, None), is_new=True)
+        seat = Seat(len(self._seats), prompt, replaces=next(left, None))
         self._seats.append(seat)
         return seat
 
@@ -252,8 +254,8 @@ class Numbering:
         if times[0 if prompt.is_agent_new else 1]["moments"]:
             seat.times = times
             await self._fact(run, seat, "times", times).run(driver)
-        if seat.inputs:
-            await self._fact(run, seat, "dependencies", seat.inputs).run(driver)
+        if seat.inputs:  # An attempt that has crashed before the last step may have stored other ones.
+            seat.inputs = await self._fact(run, seat, "dependencies", seat.inputs).run(driver)
         await self._step(run, self._start_key(run, seat.number), seat.prompt).run(driver)
 
     async def _load(self, run: RunState, driver: Driver) -> None:
