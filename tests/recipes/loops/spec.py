@@ -3,7 +3,8 @@
 Each module ``with_FRAMEWORK.py`` turns this description into its framework's agent, with Tenure's adapter. It has:
 
 * ``ANSWER``: the exception with which a tool answers the model, such as ModelRetry. None if the framework has none.
-* ``async def run(spec, message, data=None)``: runs the agent, and returns its final text. ``data`` is a dict, which
+* ``DATA``: the name that ``varies=`` has for the dependencies or the context.
+* ``async def run(spec, message, data=None)``: runs the agent, and returns its final text. ``data`` is what
   the framework passes to tools as its dependencies or its context.
 * ``def run_sync(spec, message, data=None)``: the same for a handler in a thread. It gets no MCP server.
 * ``def sub_agent(spec)``: returns an async function that has captured the agent, and answers one message.
@@ -31,6 +32,7 @@ class AgentSpec:
     metered: bool = False
     key: object = None
     one_write: Sequence[str] = ()
+    varies: str | Sequence[str] = ()
     # A message of the assistant before the user's. Only `run` without a stream supports it.
     question: str = ""
     name: str = "support"

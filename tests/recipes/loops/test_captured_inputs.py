@@ -35,6 +35,7 @@ def in_closure(customer, mark):
 
 @functools.cache
 def define_account(mark):
+    @tenure.data
     class Account:
         def __init__(self, customer):
             self.customer = customer
@@ -112,17 +113,13 @@ async def test_changed_customer_is_held_in_a_thread(framework, world, mark):
     assert (ended.state, served) == ("held", [1])
 
 
-@pytest.mark.parametrize("one_write", [[], ["orders"]], ids=len)
 @pytest.mark.parametrize("way", WAYS)
-async def test_advice_for_a_plain_tool_works(framework, world, way, one_write):
-    def play(mark):
-        make = functools.partial(WAYS[way], mark=mark)
-        return serve_twice(framework, world.case("orders"), lambda _: make(uuid.uuid4().hex), one_write=one_write)
+async def test_advice_for_a_plain_tool_works(framework, world, way):
+    def play(**options):
+        return serve_twice(framework, world.case("orders"), lambda at: WAYS[way](at, MARKS["plain"]), **options)
 
-    held = await play(MARKS["plain"])
-    (options,) = re.findall(r"(?:mark the tool with @|partial in )tenure\.effect\((?:\.\.\., )?(.*?)\)", held.error)
-    assert ("one_write=True" in options) == bool(one_write)
-    assert (await play(eval(f"tenure.effect({options})"))).state == "succeeded"
+    (varies,) = re.findall(r'pass varies="(.*?)" to the adapter', (await play()).error)
+    assert (await play(varies=varies)).state == "succeeded"
 
 
 @dataclasses.dataclass

@@ -297,6 +297,7 @@ def chain(schema, *nodes, **options):
     return StateGraph(schema).add_sequence(nodes).add_edge(START, nodes[0].__name__).compile(**options)
 
 
+@tenure.data
 class Account:
     def __init__(self, name):
         self.name = name

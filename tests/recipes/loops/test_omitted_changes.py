@@ -11,6 +11,7 @@ import pytest
 import tenure
 from tenure import testing
 
+from tests.client.durable.support import Log
 from tests.recipes.loops.spec import AgentSpec
 
 
@@ -31,7 +32,7 @@ async def test_only_an_omitted_change_is_held(framework, world, mode, field, cap
     case = world.case("book", "confirm")
     transport = httpx.MockTransport(lambda _: httpx.Response(200, json={"data": []}, headers={"set-cookie": "a=1"}))
     http = httpx.Client(transport=transport)
-    confirmed = []
+    confirmed = Log()
 
     def prepare():
         model = openai.OpenAI(api_key="none", base_url=case.base_url)

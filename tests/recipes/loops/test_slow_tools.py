@@ -35,6 +35,7 @@ def short_waits(monkeypatch):
     monkeypatch.setattr(Connection, "replay_quiet_s", (1.0, 1.0))
 
 
+@tenure.resource
 class SlowModel:
     """A model that answers only once it is released. A request reserves over 10,000 tokens, and uses 1,000."""
 

@@ -10,6 +10,7 @@ from langchain_openai import ChatOpenAI
 from tenure.frameworks.langchain import TenureMiddleware
 
 ANSWER = ToolException
+DATA = "context"
 
 
 def model_for(spec):
@@ -32,7 +33,7 @@ def build(spec, more_tools=()):
     tools = [as_tool(each) for each in spec.tools]
     for each in tools:
         each.handle_tool_error = True
-    middleware = [TenureMiddleware(key=spec.key, one_write=spec.one_write)]
+    middleware = [TenureMiddleware(key=spec.key, one_write=spec.one_write, varies=spec.varies)]
     options = {"system_prompt": spec.instructions, "name": spec.name, "middleware": middleware}
     return create_agent(model_for(spec), [*tools, *more_tools], **options)
 

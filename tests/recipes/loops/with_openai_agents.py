@@ -13,6 +13,7 @@ from tenure import metering
 from tenure.frameworks.openai_agents import Runner
 
 ANSWER = tenure.NotDone
+DATA = "context"
 # Older versions drop the hints of MCP tools, which are then all effects.
 HAS_MCP_HINTS = tuple(map(int, agents.__version__.split(".")[:2])) >= (0, 24)
 
@@ -43,6 +44,10 @@ def build(spec, client, servers=()):
     )
 
 
+def options_of(spec):
+    return {"key": spec.key, "one_write": spec.one_write, "varies": spec.varies}
+
+
 def connect(spec):
     http_client = metering.async_client() if spec.metered else None
     return openai.AsyncOpenAI(base_url=spec.base_url, api_key="test", max_retries=0, http_client=http_client)
@@ -55,8 +60,8 @@ async def run(spec, message, data=None):
         if not spec.stream:
             if spec.question:
                 message = [{"role": "assistant", "content": spec.question}, {"role": "user", "content": message}]
-            return (await Runner.run(agent, message, context=data, key=spec.key, one_write=spec.one_write)).final_output
-        result = Runner.run_streamed(agent, message, data, key=spec.key, one_write=spec.one_write)
+            return (await Runner.run(agent, message, context=data, **options_of(spec))).final_output
+        result = Runner.run_streamed(agent, message, data, **options_of(spec))
         raw = [each.data async for each in result.stream_events() if each.type == "raw_response_event"]
         assert "".join(each.delta for each in raw if each.type == "response.output_text.delta") == result.final_output
         return result.final_output
@@ -68,9 +73,7 @@ def run_sync(spec, message, data=None):
         runner.get_loop()
         client = connect(spec)
         try:
-            return Runner.run_sync(
-                build(spec, client), message, context=data, key=spec.key, one_write=spec.one_write
-            ).final_output
+            return Runner.run_sync(build(spec, client), message, context=data, **options_of(spec)).final_output
         finally:
             runner.run(client.close())
 

@@ -9,6 +9,7 @@ from tenure import metering
 from tenure.frameworks.pydantic_ai import TenureDurability
 
 ANSWER = ModelRetry
+DATA = "deps"
 
 
 def model(base_url, metered=False):
@@ -24,7 +25,7 @@ def build(spec):
         instructions=spec.instructions,
         tools=spec.tools,
         toolsets=[MCPToolset(spec.mcp_url)] if spec.mcp_url else [],
-        capabilities=[TenureDurability(key=spec.key, one_write=spec.one_write)],
+        capabilities=[TenureDurability(key=spec.key, one_write=spec.one_write, varies=spec.varies)],
     )
 
 

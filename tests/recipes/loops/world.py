@@ -10,6 +10,7 @@ import uuid
 from collections.abc import Callable
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
+import tenure
 import uvicorn
 from mcp.server.mcpserver import MCPServer
 from mcp.server.mcpserver.exceptions import ToolError
@@ -20,6 +21,7 @@ from tests.support.waiting import wait_until
 RESET = "reset"
 
 
+@tenure.resource
 @dataclasses.dataclass
 class Case:
     """The part of the world that one test sees.

@@ -12,7 +12,7 @@ from tenure._base.runtime.drivers import IN_LOOP
 from tenure._models.loops.loop import Loop
 from tenure._models.loops.tools import kind_of
 
-from tests.client.durable.support import Sync, approve_all, fail_first, triggered
+from tests.client.durable.support import Log, Sync, approve_all, fail_first, triggered
 from tests.client.models.loops.framework import FRAMEWORK, Agent, Context, TryAgain, as_tool
 
 pytestmark = pytest.mark.process
@@ -155,12 +155,13 @@ async def test_lost_turn_before_an_effect_holds(start, style, mail, skips_first)
 @pytest.mark.parametrize("form", ["plain", "effect", "step", "nested"])
 @pytest.mark.parametrize("fault", [TryAgain, 429])
 async def test_told_error_is_replayed_without_the_tool(start, style, mail, form, fault):
-    calls = itertools.count()
+    calls = Log()
     results = []
     mail.faults["ann"] = [429]
 
     def tool(context, words):
-        if next(calls) == 0 and fault is TryAgain:
+        calls.append(words)
+        if len(calls) == 1 and fault is TryAgain:
             raise TryAgain("no such order")
         return mail.send("ann" if fault == 429 else "bob")
 
@@ -180,7 +181,7 @@ async def test_told_error_is_replayed_without_the_tool(start, style, mail, form,
         await job.reaches("SUCCEEDED")
     assert results[0] == results[1]
     assert ("429" if fault == 429 else "no such order") in results[0][1][0]
-    assert (next(calls), len(mail.received)) == (2, 1)
+    assert (len(calls), len(mail.received)) == (2, 1)
 
 
 @pytest.mark.parametrize("form", ["raises", "returns text", "catches an effect", "decorated"])

@@ -6,7 +6,7 @@ from tenure._base.runtime.drivers import IN_LOOP
 from tenure._models.loops.loop import Framework, Loop
 from tenure._models.loops.tools import Kind, reraise
 
-from tests.client.durable.support import fail_first
+from tests.client.durable.support import Log, fail_first
 
 
 async def start_loop(name, state):
@@ -42,7 +42,7 @@ async def test_field_that_its_tool_assigns_identifies_a_sub_agent():
 @pytest.mark.parametrize("part", ["state", "list"])
 @pytest.mark.parametrize("kind", [Kind.STEP, Kind.EFFECT])
 async def test_tool_may_capture_the_state_of_its_loop(kind, part, second, state):
-    added = []
+    added = Log()
 
     async def handler(run):
         cart = {"customer": "nobody", "items": []}

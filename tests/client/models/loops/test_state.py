@@ -668,6 +668,7 @@ def test_client_that_knows_no_changes_reads_the_result(value):
 # ---- plain steps -----------------------------------------------------------------------------------------------------
 
 
+@tenure.data
 class Flow:
     def __init__(self):
         self.api_key = "hunter2"
@@ -687,7 +688,7 @@ class Flow:
     [
         ("tasks[0].append(1)", "tasks"),
         ("self.done = 1", "self.done"),
-        ("self.state.total = 1", "self.state.total"),
+        ("self.state.total = 1", "self._state.total"),
         ("self._cache = 1", "self._cache"),
     ],
 )
@@ -707,4 +708,4 @@ def test_effect_that_changes_a_framework_context_warns(caplog):
 
     del context.api_key
     assert tenure.testing.run(lambda _: add(context, "tea")).state == "succeeded"
-    assert "add (tea) has changed context.state.data.tea, which" in caplog.text
+    assert "add (tea) has changed context._state.data, which" in caplog.text

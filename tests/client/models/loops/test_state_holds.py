@@ -89,9 +89,9 @@ async def test_hidden_change_warns_and_then_holds(code, kind, caplog, saved):  #
 
 
 @pytest.mark.gate
-@pytest.mark.parametrize("code", OMITTED)
+@pytest.mark.parametrize("code", [each for each in OMITTED if field_of(each) != "notes"])  # a cached property
 async def test_hidden_change_of_an_argument_warns_and_then_holds(code, caplog):
-    problem = f"has changed basket.{field_of(code)}, which"
+    problem = f"has changed basket.{field_of(code)}"
     seen = []
 
     @tenure.effect(key=lambda _: 1)
@@ -125,6 +125,7 @@ async def test_changed_argument_holds(style, form, code, fails):
     assert f"change has changed basket.{field_of(code)}, which" in await play(style.handler(twice(work)))
 
 
+@tenure.data
 class Prices:
     def __init__(self):
         self.api_key = "a"
@@ -139,6 +140,7 @@ class Prices:
         self.cache[item] = 1
 
 
+@tenure.data
 class Order:
     def __init__(self):
         self.receipt = None
@@ -150,14 +152,14 @@ class Order:
 
 async def test_effect_that_fills_a_field_of_self_holds():
     assert "self.receipt, which" in await play(twice(lambda _: Order().pay(receipt=5)))
-    assert not await play(twice(lambda _: Order().pay(access_token="a", _seen=1)))
+    assert "self.access_token, self._seen, which" in await play(twice(lambda _: Order().pay(access_token="a", _seen=1)))
     order = Order()
 
     async def pay_twice(_):
         await order.pay(receipt=5)
         await order.pay(receipt=6)
 
-    assert not await play(twice(pay_twice))
+    assert "self.receipt, which" in await play(twice(pay_twice))  # The first call finds the second one's value.
 
 
 async def test_function_named_like_a_method_has_no_self():
@@ -244,13 +246,20 @@ async def test_told_error_holds(decorate):
 
 
 async def test_told_error_holds_for_the_self_of_a_step():
+    @tenure.data
     class Desk:
         @tenure.step
-        async def refuse(self, _):
+        async def refuse(self):
             self._tries = 1
             raise TryAgain("no")
 
-    assert "self._tries, which" in await play(twice(lambda _: run_agent(None, Desk().refuse)))
+    async def work(_):
+        refuse = Desk().refuse
+        await Loop.start(FRAMEWORK, "shop", []).tool(
+            IN_LOOP, 0, "refuse", {}, Kind.DECORATED, refuse, repr, function=refuse
+        )
+
+    assert "self._tries, which" in await play(twice(work))
 
 
 async def test_replayed_cancellation_holds():
@@ -288,12 +297,13 @@ async def test_loop_tried_again_holds_only_on_new_state(is_same):
     assert bool(await play(handler)) is not is_same
 
 
-async def test_keyed_merge_and_job_scope_are_not_held():
+@pytest.mark.parametrize(("varies", "later"), [((), "held"), ("items", "succeeded")])
+async def test_job_scope_is_held_only_for_a_changed_input(varies, later):
     @tenure.effect(key=lambda _: 1, scope="job")
     async def reserve(context):
         book(context)
 
-    @tenure.effect(key=lambda _: 1, scope="job")
+    @tenure.effect(key=lambda _: 1, scope="job", varies=varies)
     async def add(items):
         items.append(1)
 
@@ -303,8 +313,8 @@ async def test_keyed_merge_and_job_scope_are_not_held():
             await add([])
 
     with tenure.testing.cluster():
-        for day in (1, 2):
-            assert (await tenure.testing.run(handler, due=datetime(2026, 1, day, tzinfo=UTC))).state == "succeeded"
+        for day, state in [(1, "succeeded"), (2, later)]:
+            assert (await tenure.testing.run(handler, due=datetime(2026, 1, day, tzinfo=UTC))).state == state
 
 
 async def test_looked_up_tool_is_held_unless_a_step_makes_its_changes():

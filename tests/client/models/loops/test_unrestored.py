@@ -18,6 +18,7 @@ from tests.client.models.loops.test_state import NOTICE, Cart, replay, replay_ac
 SCOPE = {"io": io, "threading": threading, "pydantic": pydantic}
 
 
+@tenure.data
 class Basket:
     def __init__(self):
         self._items = []
