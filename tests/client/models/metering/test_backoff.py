@@ -26,6 +26,7 @@ def long_pauses(monkeypatch):
     monkeypatch.setattr(outages, "PAUSE_MIN_S", 600)
 
 
+@tenure.resource
 class Provider:
     """Answers the requests that contain "good", and gives ``fault`` to all others."""
 

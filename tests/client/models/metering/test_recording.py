@@ -46,6 +46,7 @@ class Chunks(httpx2.SyncByteStream, httpx2.AsyncByteStream):
             yield chunk
 
 
+@tenure.resource
 class Model:
     """Answers each request with its number. ``faults`` spoils the next answers, and ``polls`` has the next statuses."""
 
