@@ -155,6 +155,8 @@ _SPLITTERS: dict[str, Callable[[Any], Any]] = _PLAIN | {
     **dict.fromkeys(("httpx.URL", "httpx2.URL", "yarl.URL", "pydantic.NameEmail"), _tag("address")),
     **dict.fromkeys(("pydantic._BaseUrl", "pydantic._BaseMultiHostUrl", "pydantic_core.Url"), _tag("address")),
     **dict.fromkeys(("pydantic._SecretBase", "pydantic.SecretField"), _split_secret),
+    **dict.fromkeys(("asyncpg.Record", "sqlalchemy.Row", "sqlite3.Row"), list),
+    "sqlalchemy.RowMapping": lambda row: {str(name): each for name, each in row.items()},
     "django.Promise": str,
     "django.QuerySet": _tag("query", describe_query),
     "google.Message": _tag("message", lambda it: [it.DESCRIPTOR.full_name, it.SerializeToString(deterministic=True)]),
