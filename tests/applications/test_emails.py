@@ -55,9 +55,9 @@ def notify():
         yield post
 
 
-def state_of(function):
+def state_of(function, **options):
     async def handler(run):
-        await tenure.effect(function, one_write=True)()
+        await tenure.effect(function, one_write=True, **options)()
 
     return asyncio.run(testing.run(handler, attempts=3)).state
 
@@ -133,7 +133,9 @@ def test_rejection_is_retried_only_before_a_delivery(rejection, is_second):
         sendmail(mail.port)
 
     with mail_server(*["ok"] * is_second, rejection, "ok") as mail:
-        assert (state_of(welcome), mail.delivered) == (("held", 1) if is_second else ("succeeded", 2))
+        # The error for refused recipients does not show that nothing was sent.
+        is_held = is_second or rejection == "rcpt 450"
+        assert (state_of(welcome), mail.delivered) == (("held", int(is_second)) if is_held else ("succeeded", 2))
 
 
 @pytest.mark.parametrize(("names", "state"), [(["ann", "nobody"], "succeeded"), (["ann", "bob"], "held")])
@@ -207,7 +209,7 @@ def test_email_of_an_older_thread_is_unrelated(notify):
     with mail_server() as mail:
         view = threading.Thread(target=lambda: has_begun.wait(PATIENCE) and sendmail(mail.port))
         view.start()
-        assert state_of(post) == "retrying"
+        assert state_of(post, varies="view") == "retrying"
         assert mail.delivered == 1
 
 
