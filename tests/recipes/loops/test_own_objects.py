@@ -29,6 +29,7 @@ def test_tools_of_a_deep_agent_need_no_mark():
         Inputs(Sources({}, find_instance(function), list_captured(function))).check_declared(name)
 
 
+@pytest.mark.filterwarnings("ignore::ResourceWarning")  # The middleware leaves its shell's pipes open.
 async def test_state_of_the_shell_middleware_needs_no_mark(tmp_path):
     agent = durable(Model(plan=[], answer="done"), [], built_in.ShellToolMiddleware(tmp_path))
     ended = await testing.run(invoking(agent))

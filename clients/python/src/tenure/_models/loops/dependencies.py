@@ -49,6 +49,7 @@ class Dependencies:
 
         # A known client's names have always been part of a subject, so only the user's marks count.
         self._exempt = [*inputs.sources.varies, *filter(self._is_marked, inputs.reader.exempt)]
+        kept: object
         if len(inputs.values) > 1 and values is not None:
             self._parts = {
                 name_field(key): omit_places(it, name_field(key), self._exempt) for key, it in values.items()

@@ -112,7 +112,7 @@ class Loop:
             sources = Sources((state or {}) if inputs is None else inputs, varies=varies, decorator=ADAPTER)
             own = run.read_inputs(Call("", f"the agent {loop._agent!r}"), sources, is_loop=True)
             objects = [each.value for each in loop._roots]
-            loop._dependencies = Dependencies(run, loop._call, own, objects, *parts, framework.name_field)
+            loop._dependencies = Dependencies(run, loop._call, own, objects, parts[0], parts[1], framework.name_field)
         loop._roots = loop._with_roots(counters, is_counter=True)
         return loop
 
