@@ -89,7 +89,7 @@ async def test_hidden_change_warns_and_then_holds(code, kind, caplog, saved):  #
 
 
 @pytest.mark.gate
-@pytest.mark.parametrize("code", [each for each in OMITTED if field_of(each) != "notes"])  # a cached property
+@pytest.mark.parametrize("code", OMITTED)
 async def test_hidden_change_of_an_argument_warns_and_then_holds(code, caplog):
     problem = f"has changed basket.{field_of(code)}"
     seen = []

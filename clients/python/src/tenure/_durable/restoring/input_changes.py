@@ -25,6 +25,9 @@ from tenure._inspection.changes.objects import COLLECTIONS, SCALARS, follow, lis
 from tenure._inspection.changes.omissions import Omission
 from tenure._inspection.changes.stored import Stored
 from tenure._inspection.changes.unrestored import Unrestored
+from tenure._inspection.codec.object_state import layout_of
+from tenure._inspection.databases.lazy_values import own_dict
+from tenure._inspection.identity.input_values import Reader
 from tenure._inspection.identity.older_values import read_present
 
 # Stands for a root's name in a stored change to inputs.
@@ -39,18 +42,31 @@ _VALUES = (NoneType, str, bytes, Number, Enum, date, time, timedelta, UUID, Pure
 
 
 class InputWatch:
-    """Starts before a call's function. A row's copy does not show whether a change to it is committed."""
+    """Starts before a call's function, and also watches what the copy of its inputs lacks.
+
+    That is whether a change to a row is committed, and the cached properties. To fill or clear one is no change.
+    """
 
     def __init__(self, inputs: Inputs) -> None:
         self._inputs = inputs
         rows = [(row, (name,), read_parts(row)) for name, row in inputs.reader.rows]
         self._rows = Unrestored(rows, lambda _: False, OBJECTS_MAX) if rows else None
+        self._cached = self._read_cached()
+
+    def _read_cached(self) -> dict[tuple[str, int], object]:
+        return {
+            (f"{name}.{field}", id(owner)): Reader(is_restored=self._inputs.is_restored).read(
+                own_dict(owner)[field], ""
+            )
+            for name, owner in self._inputs.reader.caching
+            for field in layout_of(type(owner)).cached & own_dict(owner).keys()
+        }
 
     def list_changes(self) -> list[Change]:
         changes = self._inputs.list_changes()
-        for edit in self._rows.list_edits() if self._rows else ():
-            if not is_within(name := ".".join(map(str, edit.field)), self._inputs.sources.varies):
-                changes.append(Change(name))
+        names = [place[0] for place, copy in self._read_cached().items() if self._cached.get(place, copy) != copy]
+        names += (".".join(map(str, edit.field)) for edit in (self._rows.list_edits() if self._rows else ()))
+        changes += (Change(name) for name in names if not is_within(name, self._inputs.sources.varies))
         if len(changes) > CHANGES_MAX:
             changes = [Change(each.name.partition(".")[0]) for each in changes]
         return list(dict.fromkeys(changes))

@@ -17,7 +17,7 @@ from typing import Any
 
 from tenure._inspection.codec import codec
 from tenure._inspection.codec.loaded_classes import derives, find_loaded
-from tenure._inspection.codec.object_state import holds_access
+from tenure._inspection.codec.object_state import by_class, holds_access
 from tenure._inspection.databases.lazy_values import may_load
 from tenure._inspection.identity.arguments import digest, fields_of
 from tenure._inspection.identity.instances import plain_data, public_attributes
@@ -47,7 +47,12 @@ def is_generated(identifier: object) -> bool:
 
 
 def is_message(value: object) -> bool:
-    return derives(type(value), MESSAGES, "BaseMessage")
+    return _is_message_class(type(value))
+
+
+@by_class
+def _is_message_class(cls: type) -> bool:
+    return derives(cls, MESSAGES, "BaseMessage")
 
 
 def is_runtime(value: object) -> bool:
@@ -96,7 +101,8 @@ def _stabilize_part(value: Any) -> Any:
     if may_load(value) or isinstance(value, str | int | float | None):
         return value
     if is_message(value):
-        return without_generated_ids(value)
+        changes = blank_generated_ids(value.id, value.content)
+        return value.model_copy(update=changes) if changes else value
     if _is_config(value):
         return _data_in(split_injected(value))
     if is_runtime(value):
@@ -116,11 +122,12 @@ def split_injected(value: Any) -> dict[str, Any] | None:
     return {name: getattr(value, name, None) for name in ("context", "config", "state")} if is_runtime(value) else None
 
 
-def without_generated_ids(message: Any) -> Any:
-    changes: dict[str, object] = {"id": None} if is_generated(message.id) else {}
-    if isinstance(message.content, list) and any(map(_is_generated_block, message.content)):
-        changes["content"] = [each | {"id": None} if _is_generated_block(each) else each for each in message.content]
-    return message.model_copy(update=changes) if changes else message
+def blank_generated_ids(identifier: object, content: object) -> dict[str, object]:
+    """Return those of a message's two fields that have generated IDs, without them."""
+    changes: dict[str, object] = {"id": None} if is_generated(identifier) else {}
+    if isinstance(content, list) and any(map(_is_generated_block, content)):
+        changes["content"] = [each | {"id": None} if _is_generated_block(each) else each for each in content]
+    return changes
 
 
 def _is_generated_block(block: object) -> bool:

@@ -19,7 +19,7 @@ from tenure._inspection.codec.object_state import by_class, declares_fields, is_
 from tenure._inspection.codec.standard_types import BY_CLASS
 from tenure._inspection.databases.lazy_values import describe_query, find_target, row_state
 from tenure._inspection.identity.captured import list_captured, name_function, read_variables
-from tenure._inspection.identity.graph_arguments import is_graph_part, is_message, split_injected, without_generated_ids
+from tenure._inspection.identity.graph_arguments import blank_generated_ids, is_graph_part, is_message, split_injected
 from tenure._inspection.identity.tool_contexts import find_data_attribute
 from tenure._jobs.proxies import is_proxy
 
@@ -39,10 +39,13 @@ class Undeclared(Exception):
 def split(value: Any) -> object:
     """Return a simpler value that stands for this one. Raises Undeclared."""
     cls: type = type(value)
+    if is_message(value):
+        fields = split_object(value)
+        return fields | blank_generated_ids(fields["id"], fields["content"])
     if is_proxy(value):
         return find_target(value)
     if is_graph_part(value):
-        return split_object(without_generated_ids(value)) if is_message(value) else split_injected(value)
+        return split_injected(value)
     if attribute := find_data_attribute(cls):
         return {CLASS: "context", attribute: getattr(value, attribute)}
     if kind_of(cls) is None and (splitter := _find_splitter(cls)):
@@ -60,9 +63,10 @@ def split_object(value: Any) -> dict[str, Any]:
     layout = layout_of(cls)
     fields = layout.read(value)
     for name in _MODEL_PARTS:
-        fields |= fields.pop(name, None) or {}
-    for name in _list_left_out(cls):
-        fields.pop(name, None)
+        if name in fields:
+            fields |= fields[name] or {}
+    left_out = _list_left_out(cls)
+    fields = {name: fields[name] for name in fields if name not in left_out}
     base = layout.base
     if base.cls is tuple and declares_fields(cls):
         fields |= zip(value._fields, value, strict=True)
@@ -75,10 +79,10 @@ def split_object(value: Any) -> dict[str, Any]:
 
 
 @by_class
-def _list_left_out(cls: type) -> list[str]:
+def _list_left_out(cls: type) -> set[str]:
     declared = dataclasses.fields(cls) if dataclasses.is_dataclass(cls) else ()
     not_compared = [each.name for each in declared if not each.compare]
-    return [*_BOOKKEEPING, "_sa_instance_state", "_sa_adapter", *layout_of(cls).cached, *not_compared]
+    return {*_MODEL_PARTS, *_BOOKKEEPING, "_sa_instance_state", "_sa_adapter", *layout_of(cls).cached, *not_compared}
 
 
 @by_class

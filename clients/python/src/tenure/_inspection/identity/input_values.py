@@ -26,7 +26,7 @@ from tenure._inspection.changes.checksums import MEMORY_FILES
 from tenure._inspection.changes.objects import COLLECTIONS
 from tenure._inspection.class_marks import Kind, kind_of
 from tenure._inspection.codec.loaded_classes import derives
-from tenure._inspection.codec.object_state import has
+from tenure._inspection.codec.object_state import by_class, has, layout_of
 from tenure._inspection.databases.lazy_values import name_row
 from tenure._inspection.identity.input_parts import CLASS, TAG, Undeclared, split, split_object
 
@@ -58,37 +58,40 @@ class Reader:
         self.empty: set[str] = set()  # the fields of objects that are None
         self.columns: dict[str, dict[str, object]] = {}  # the values of the rows of that name, by their primary keys
         self.rows: list[tuple[str, object]] = []
+        self.caching: list[tuple[str, object]] = []  # the objects that have cached properties
 
     def read_inputs(self, values: Mapping[str, object]) -> dict[str, Any]:
         return self._read_fields(dict(values), "")
 
-    def read(self, value: Any, name: str) -> object:
+    def read(self, value: Any, name: str, field: str = "") -> object:
+        """Copy a value. ``field`` is its own path, if an object or a dict has it as a field."""
         cls = type(value)
         if cls in OWN_FORM:
             return value
         if cls is float:
             return int(value) if value.is_integer() else value if math.isfinite(value) else [TAG, "float", str(value)]
-        if self._is_exempt(value):
+        is_plain = cls is list or cls is dict
+        if self._is_restored(value) or (not is_plain and _is_resource(value)):
+            if field:
+                self.exempt.add(field)
             return None
-        if id(value) in self._open:
-            return [TAG, "cycle", len(self._open) - self._open[id(value)][0]]
-        self._open[id(value)] = (len(self._open), cls)
+        if is_plain and not value:  # Most fields of a typed message are empty.
+            return cls()
+        key, depth = id(value), len(self._open)
+        if key in self._open:
+            return [TAG, "cycle", depth - self._open[key][0]]
+        if key in self._folded:
+            return self._folded[key][1]
+        self._open[key] = (depth, cls)
         try:
             return self._read_parts(value, name)
         except Exception as error:  # A library's value or a lazy object can raise anything.
-            if isinstance(error, RecursionError) and len(self._open) > 1:
+            if isinstance(error, RecursionError) and depth:
                 raise
             self.undeclared.setdefault(name, (cls, "" if isinstance(error, Undeclared) else type(error).__name__))
             return None
         finally:
-            del self._open[id(value)]
-
-    def _is_exempt(self, value: Any) -> bool:
-        cls = type(value)
-        if cls is list or cls is dict:
-            return self._is_restored(value)
-        is_closed = cls in MEMORY_FILES and value.closed  # An upload may close what it has read.
-        return is_closed or kind_of(cls) is Kind.RESOURCE or self._is_restored(value)
+            del self._open[key]
 
     def _read_parts(self, value: Any, name: str) -> object:
         # Each collection is copied in one operation first, because another thread may be changing it.
@@ -101,11 +104,11 @@ class Reader:
         if cls is set:
             self._count += len(value)
             return [TAG, "set", *sorted((self.read(each, name) for each in tuple(value)), key=dump)]
-        if id(value) in self._folded:
-            return self._folded[id(value)][1]
         before = self._count
-        parts = self._split_row(value, name) or split(value)
+        parts = (_may_be_row(cls) and self._split_row(value, name)) or split(value)
         copy = self._read_dict(parts, name) if type(parts) is dict else self.read(parts, name)
+        if layout_of(cls).cached:
+            self.caching.append((name, value))
         if self._count - before > UNFOLDED_MAX and self._is_deep():
             self._count = before
             copy = [TAG, "digest", digest_copy(copy)]
@@ -132,10 +135,8 @@ class Reader:
                 self.exempt.add(path)
                 continue
             if type(value) not in OWN_FORM:
-                if self._is_exempt(value):
-                    self.exempt.add(path)
                 # Another key may be a user's value, which no message may show.
-                value = self.read(value, path if field.isidentifier() or not name else name)
+                value = self.read(value, path if is_object or not name or field.isidentifier() else name, path)
             if value is None and is_object:
                 self.empty.add(path)
             else:
@@ -159,6 +160,17 @@ class Reader:
             if (path := f"{name}.{field}") not in self._varies:
                 self.columns.setdefault(path, {})[f"{fields[CLASS]} {value.pk}"] = self.read(each, path)
         return fields | {"pk": str(value.pk)}
+
+
+def _is_resource(value: Any) -> bool:
+    cls = type(value)
+    is_closed = cls in MEMORY_FILES and value.closed  # An upload may close what it has read.
+    return is_closed or kind_of(cls) is Kind.RESOURCE
+
+
+@by_class
+def _may_be_row(cls: type) -> bool:
+    return has(cls, "_sa_class_manager") or derives(cls, "django.db.models.base", "Model")
 
 
 def _simplify_column(value: Any) -> object:
