@@ -184,7 +184,8 @@ def _simplify_column(value: Any) -> object:
         return None
     reader = Reader()
     reader.read(value, "")
-    return str(value) if reader.undeclared and cls.__str__ is not object.__str__ else value
+    has_own_text = any("__str__" in vars(each) for each in cls.__mro__[:-1])
+    return str(value) if reader.undeclared and has_own_text else value
 
 
 def read_default(value: object) -> object:
