@@ -171,6 +171,7 @@ class Effect<T> {
     // Read this before waiting: an approval that another call requests from now on does not delay this effect.
     const isAfterRequest = approvals.requests.size > 0;
     const admission = rules.admission ?? (await path.admit(this.#effect));
+    if (admission.holdsPath && admission.hold) throw await holdPath(this.state, this.#effect, admission.hold);
     const begin = () => this.#beginAndEnd(admission, isAfterRequest);
     // A completed effect is only read, so a shutdown or a hand-over need not wait for it.
     if (facts.effects.get(key)?.state === RecordState.COMPLETED) return begin();

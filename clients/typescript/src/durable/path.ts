@@ -55,7 +55,7 @@ function isDefined(name: string, keyDefinition: string): boolean {
 }
 
 /** With `hold`, a call's record is put in doubt with that text, and the effect is not tried. */
-export type Admission = { hold?: string; standsFor?: string };
+export type Admission = { hold?: string; standsFor?: string; holdsPath?: boolean };
 
 interface Wait {
   /** The calls that wait. */
@@ -123,8 +123,9 @@ export class Path {
     facts.noteRecord(call.key);
     if (decideEffect(facts, call, { mayWait: true }).action === "replay") return {};
     await this.#waitForReplays(call);
-    const { action, why, about } = decideEffect(facts, call, { mayWait: false });
+    const { action, why, about, holdsPath } = decideEffect(facts, call, { mayWait: false });
     if (action === "stop") throw holdError(why);
+    if (holdsPath) return { hold: why, holdsPath };
     return action === "hold" ? this.#hold(why, about) : {};
   }
 
