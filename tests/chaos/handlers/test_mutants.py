@@ -20,7 +20,7 @@ FIRST_SEEDS = {
     "forget-decisions-about-other-arguments": (PLAIN, 111),
     "approve-without-self": (PLAIN, 167),
     "restore-no-state": (LOOPS, 12),
-    "let-changed-prompt-take-any-loop": (LOOPS, 1222),
+    "let-changed-prompt-take-any-loop": (LOOPS, 355),
     "compare-no-inputs": (INPUTS, 1),
     "ignore-captured-data": (INPUTS, 1),
     "ignore-lost-changes": (INPUTS, 1),
