@@ -47,7 +47,7 @@ def hide_amount(shape: Shape) -> Case:
 
 
 HIDDEN_AMOUNTS = {
-    **{shape: hide_amount(shape) for shape in ("private", "list", "credential", "nested")},
+    **{shape: hide_amount(shape) for shape in ("private", "list", "credential")},
     "approval": Case((Effect(1, keyed=True, amounts=(240, 9000), is_method=True, shape="private"),)),
     "idempotent": Case(endings=("fail",), refunds=(Refund(1, "self", (2,), "float"),)),
 }

@@ -55,6 +55,7 @@ class Row:
 TABLE = [Row(**case) for cases in SHARED["cases"].values() for case in cases]
 
 
+@tenure.resource
 @dataclass
 class Receiver:
     sent: list[str] = field(default_factory=list)
@@ -71,6 +72,12 @@ async def respond(name: str) -> httpx2.Response:
     given = SHARED["responses"][name]
     request = httpx2.Request("POST", "https://model.example/v1/responses")  # It is never sent.
     return httpx2.Response(given["status"], headers=given["headers"], json=given["body"], request=request)
+
+
+async def post(name: str) -> httpx2.Response:
+    """Get the response from a client, because only an observed request can prove a rejection."""
+    async with httpx2.AsyncClient(transport=httpx2.MockTransport(lambda _: respond(name))) as client:
+        return await client.post("https://model.example/v1/responses")
 
 
 @tenure.effect(name="email")
@@ -116,7 +123,7 @@ async def perform(run: tenure.Run, action: str, receiver: Receiver) -> None:
             with patient:
                 (await respond(argument)).raise_for_status()
         case "post":
-            await tenure.effect(respond, one_write=True)(argument)
+            await tenure.effect(post, one_write=True)(argument)
         case _:
             raise RAISED[name]()
 

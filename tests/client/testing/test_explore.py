@@ -158,7 +158,7 @@ def test_varying_effect_text_is_not_a_duplicate(outbox: list[Any], model: str) -
 def test_nondeterministic_recipients_are_tolerated(outbox: list[Any]) -> None:
     chance = random.Random(2)
     choose = tenure.step(lambda: chance.sample(CUSTOMERS, chance.randint(1, 3)), name="choose", varies="chance")
-    send = email(lambda to: outbox.append((to, chance.random())))
+    send = email(lambda to: outbox.append((to, chance.random())), varies="chance")
 
     def handler(run: tenure.SyncRun) -> None:
         for customer in choose():
