@@ -239,14 +239,22 @@ function mask(value: unknown, name?: string): unknown {
 function asJson(value: unknown): unknown {
   if (isResource(value)) return null;
   if (value instanceof Part) {
-    const { fields, items } = value.content;
-    return fields ? Object.fromEntries(fields) : (items ?? asJson(value.value));
+    const { fields, items, tag } = value.content;
+    if (!fields) return items ?? asJson(value.value);
+    return Object.fromEntries([...fields].map(([name, part]) => [name, tag && name[0] === "_" ? hide(part) : part]));
   }
   if (isDate(value)) return value.toJSON();
   if (isUint8Array(value)) return { $base64: Buffer.from(value).toString("base64") };
   if (isSet(value) || isMap(value)) return [...value];
   if (Object(value) === value && !Array.isArray(value) && !isPlainObject(value)) return asJson(new Walk().read(value));
   return typeof value === "number" && !Number.isFinite(value) ? String(value) : value;
+}
+
+/** Masks the texts in a private field, which may be any secret. */
+function hide(part: Part): unknown {
+  const { fields, items } = part.content;
+  if (fields) return Object.fromEntries([...fields].map(([name, each]) => [name, hide(each)]));
+  return items?.map(hide) ?? (typeof part.value === "string" ? "***" : part);
 }
 
 function rejection(name: string, { actor, reason }: ActionDecision): ApprovalRejected {
