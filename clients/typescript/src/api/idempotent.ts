@@ -184,7 +184,7 @@ async function findMatching(session: Session, key: string, callee: Callee, own: 
   if (!difference) return stored;
   const message =
     `${callee.label} was not called, because the key ${quoted(key)} was used before ${difference}. Give each piece of ` +
-    "work its own key. If it is the same work, pass { payload } a function that returns only the data that must be equal";
+    "work its own key, as with a prefix. Only if it is the same work, pass { payload } a function that returns only the data that must be equal";
   throw new RecordMismatch(message, { reason: "RECORD_MISMATCH", facts: { key } });
 }
 

@@ -29,7 +29,7 @@ import { RequestLog } from "../session/records/observed-requests.js";
 import { ANSWER_MS, Attempt, type Begun, type Policy, replay } from "../session/records/records.js";
 import type { Approval } from "./approvals.js";
 import type { Call, RunUserCode } from "./calls.js";
-import { chooseKey, decideLookup, decideMerge, isEarlierDoubt, mayRepeatDoubt } from "./decisions.js";
+import { chooseKey, decideLookup, decideMerge, INPUTS_MAX, isEarlierDoubt, mayRepeatDoubt } from "./decisions.js";
 import { explainFallback, explainUnknownChanges, REPEATED_TOOL } from "./explanations.js";
 import { type EffectCall, type Lookup, show } from "./facts.js";
 import { checkInputs, holdAttempt, holdPath } from "./holds.js";
@@ -171,6 +171,9 @@ class Effect<T> {
     // Read this before waiting: an approval that another call requests from now on does not delay this effect.
     const isAfterRequest = approvals.requests.size > 0;
     const admission = rules.admission ?? (await path.admit(this.#effect));
+    const closest = facts.effects.get(admission.standsFor ?? "");
+    const other = closest?.name === this.call.name ? this.journaled.omitted.listOtherInputs("", closest.placement) : [];
+    if (other.length) admission.hold += `. The two calls differ in ${other.slice(0, INPUTS_MAX).join(", ")}`;
     if (admission.holdsPath && admission.hold) throw await holdPath(this.state, this.#effect, admission.hold);
     const begin = () => this.#beginAndEnd(admission, isAfterRequest);
     // A completed effect is only read, so a shutdown or a hand-over need not wait for it.

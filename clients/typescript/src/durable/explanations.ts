@@ -9,6 +9,8 @@ const AFTER_REQUEST = "a recorded model request has changed or was not made";
 export const AFTER_RETRY = "a call whose error the handler had caught was tried again";
 const KEEP_PATH =
   "Make the work list a step, and likewise any condition, race or value that decides which effects are called";
+const WHICH_FIELD =
+  'Nothing inside a name is compared, so if only a field of it may differ, name that: "orders.loadedAt"';
 export const REPEATED_TOOL =
   "If a model may call this tool twice, pass the tool call's ID to an effect without a key, or leave the tool unwrapped and use the adapter's oneWrite: docs/guide/agent-loops.md#a-tool-that-is-called-twice";
 
@@ -22,7 +24,7 @@ export function explainOtherInputs(
   const problem = `${show(call)} has a stored outcome for another value of ${names.join(", ")}`;
   const advice = facts.oversizedRepeat
     ? `Also, ${facts.oversizedRepeat}`
-    : `If that may differ, ${adviseVaries(names, varies, owner)}`;
+    : `If that may differ, ${adviseVaries(names, varies, owner)}. ${WHICH_FIELD}`;
   return `${problem}, so that outcome may belong to other work. ${advice}`;
 }
 
@@ -109,10 +111,10 @@ function advise(facts: Facts, record: Record): string {
   return adviseNewLoop(facts, record) || KEEP_PATH + forArguments;
 }
 
-/** Returns the advice for an unreached effect of a tool if this attempt has started a new loop, or else "". */
+/** Returns the advice for an unreached effect that may rest on a loop which has started anew, or else "". */
 function adviseNewLoop({ newLoop }: Facts, record: Record): string {
   const isInTool = enclosingIds(record).length >= 2;
-  if (!newLoop || !isInTool) return "";
+  if (!newLoop || !(isInTool || newLoop.other.length)) return "";
   const { agent, other } = newLoop;
   const cause = other.length ? `${other.join(", ")} is new or has changed` : "its messages or its context are new";
   return `The agent ${JSON.stringify(agent)} has started a new loop, because ${cause}. ${adviseLoop(newLoop)}`;

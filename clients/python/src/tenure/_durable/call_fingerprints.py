@@ -104,8 +104,8 @@ class CallFingerprint(Fingerprint):
         problem = self._find_difference(stored)
         return problem and (
             f"{self._callee.path} was not called, because the key {key!r} was used before {problem}. Give each piece "
-            "of work its own key. If it is the same work, pass payload= a function that returns the arguments that "
-            "must be equal, by name"
+            "of work its own key, as with a prefix. Only if it is the same work, pass payload= a function that returns "
+            "the arguments that must be equal, by name"
         )
 
     def _find_difference(self, stored: bytes) -> str:

@@ -8,6 +8,9 @@ from tenure._inspection.changes.objects import is_library
 from tenure._inspection.codec.object_state import is_native
 
 CLASSES_SHOWN_MAX = 8
+WHICH_FIELD = (
+    ". FIELD is the one that may differ, which `explore` prints. Without it, no other field is compared either"
+)
 
 
 def advise_varies(names: Sequence[str], decorator: str = "", key: Sequence[str] = ()) -> str:

@@ -43,7 +43,8 @@ async def check_inputs(
     if not other or run.excuse(call, other, "rerun" if can_run_again else "hold"):
         return ""
     assert call.inputs is not None
-    decision = decisions.decide_inputs(run.facts, call, other, can_run_again=can_run_again, advise=call.inputs.advise)
+    advise = call.inputs.advise_other
+    decision = decisions.decide_inputs(run.facts, call, other, can_run_again=can_run_again, advise=advise)
     if decision.action is Action.HOLD:
         tags = ".".join(map(run.facts.tag_of, decision.inputs))
         raise await hold_path(run, driver, call, decision.why, Question.INPUTS, tags)

@@ -14,7 +14,11 @@ from enum import Enum
 from types import BuiltinFunctionType, FunctionType, MethodType, SimpleNamespace
 from typing import Any
 
+from tenure._base.errors import TenureError
+from tenure._base.marks import Mark
+from tenure._inspection.changes.objects import is_library
 from tenure._inspection.class_marks import kind_of, name_class
+from tenure._inspection.codec.error_state import read_state
 from tenure._inspection.codec.object_state import by_class, declares_fields, is_native, layout_of
 from tenure._inspection.codec.standard_types import BY_CLASS
 from tenure._inspection.databases.lazy_values import describe_query, find_target, row_state
@@ -28,6 +32,7 @@ TAG = "\0"
 _CONTENT = "\0content"
 _MODEL_PARTS = ("__pydantic_extra__", "__pydantic_private__")
 _BOOKKEEPING = ("__pydantic_fields_set__", "__fields_set__", "__weakref__", "__dict__")
+_ERROR_MARKS = {"_tenure_outcomes", *(each.value for each in Mark)}
 _DIGITS_MAX = 100
 _WITHOUT_ROUNDING = decimal.Context(prec=decimal.MAX_PREC, Emax=decimal.MAX_EMAX, Emin=decimal.MIN_EMIN)
 
@@ -118,6 +123,14 @@ def _split_method(method: MethodType | BuiltinFunctionType) -> object:
     return {CLASS: method.__name__, "self": method.__self__}
 
 
+def _split_error(error: BaseException) -> object:
+    """The attributes of a library's error describe its request, and its text says what went wrong."""
+    cls = type(error)
+    state = {} if is_library(cls.__module__) or isinstance(error, TenureError) else read_state(error)
+    own = {name: each for name, each in state.items() if name not in _ERROR_MARKS and not name.startswith("__")}
+    return {CLASS: cls.__name__, **own, "args": str(error)}
+
+
 def _split_array(array: Any) -> object:
     return [TAG, "array", array.shape, str(array.dtype), array.tolist() if array.dtype.hasobject else array.tobytes()]
 
@@ -144,7 +157,7 @@ _SPLITTERS: dict[str, Callable[[Any], Any]] = _PLAIN | {
     "datetime.timedelta": _tag("timedelta", lambda span: [span.days, span.seconds, span.microseconds]),
     "builtins.memoryview": bytes,
     "builtins.mappingproxy": dict,
-    "builtins.BaseException": _tag("error", lambda error: [type(error).__name__, str(error)]),
+    "builtins.BaseException": _split_error,
     **dict.fromkeys(("builtins.type", "builtins.module"), _tag("name", lambda value: value.__name__)),
     **dict.fromkeys(("types.GenericAlias", "types.UnionType", "typing._Final", "builtins.ellipsis"), _tag("type")),
     name_class(FunctionType): _split_function,

@@ -100,6 +100,8 @@ class Dependencies:
         for subject in dict.fromkeys([self.subject, self.subject if other else first_subject, self._whole_subject]):
             if await is_recorded(subject):
                 return subject
+        if other:
+            run.facts.changed_loop = run.facts.changed_loop or self._advise(other)
         run.facts.new_loop = run.facts.new_loop or self._advise(other)
         return self.subject
 
