@@ -29,7 +29,13 @@ export async function refund(process: Process, connection: Connection, node: Ref
   };
   const customer = buildCustomer(node, amount);
   const work: typeof perform = node.carrier === "closure" ? capture(customer) : perform;
-  const once = idempotent<[unknown?], string | undefined>(connection, silent, work, { key: () => REFUND_PREFIX + call.site }, "shop");
+  const once = idempotent<[unknown?], string | undefined>(
+    connection,
+    silent,
+    work,
+    { key: () => REFUND_PREFIX + call.site },
+    "shop",
+  );
   const start = () => {
     if (node.carrier === "self") return once.call(customer);
     return node.carrier === "closure" ? once() : once(buildArgument(amount, node.shape));

@@ -172,8 +172,12 @@ class Varying:
         return f"If that is harmless, {advise_varies(outermost, option[0], key)}."
 
     def list_notes(self) -> Iterator[str]:
+        shown = {each.explain() for each in self.functions.values() if each.found}
         for name, each in self.functions.items():
-            if each.suspected and not each.found:
+            # An adapter may record a second loop with the same dependencies.
+            is_repeat = each.sources.decorator and each.explain() in shown
+            if each.suspected and not each.found and not is_repeat:
+                shown.add(each.explain())
                 problem = f"{quote(name)} may be held or run again, as {each.explain()}"
                 yield f"Note: in production, {problem}. {self.advise(each)}"
 
