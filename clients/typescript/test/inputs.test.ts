@@ -194,6 +194,12 @@ test("a recorded error is not thrown for another customer", async () => {
   assert.match(error, /charge \(7\) has a stored outcome for another value of card,.* \{ varies: "card" \}/);
 });
 
+test("the hold of an effect without a key names the input that differs", async () => {
+  const refund = effect("refund", (_order: number, _login: { user: string; token: string }) => {});
+  const { error } = await runAgain((run) => refund(7, { user: "ann", token: `hunter${run.attempt}` }), "held");
+  assert.match(error, /The two calls differ in _login\./);
+});
+
 test("a renamed parameter neither holds nor hides an amount", async () => {
   const key = (order: number) => order;
   const first = effect("refund", (_order: number, _amount: number, _fee: number) => {}, { key });

@@ -60,6 +60,12 @@ class Bank:
         pass
 
 
+class Declined(Exception):
+    def __init__(self, name):
+        super().__init__("declined")
+        self.name = name
+
+
 BANK = Bank()
 HOLDERS = {
     "text": str,
@@ -80,6 +86,7 @@ HOLDERS = {
     "end of a long list": lambda name: [*range(300), name],
     "float": lambda name: Person(ord(name[0]) / 8),
     "extra field": lambda name: Model(name="", customer=name),
+    "error": Declined,
     "method": lambda name: getattr(BANK, name),
     "function": lambda name: lambda: name,
     "partial": lambda name: functools.partial(print, name),
@@ -685,3 +692,25 @@ def test_inputs_are_freed_with_their_run(style, how, kind, fails, caplog):
     play(style, handler)
     gc.collect()
     assert not customers
+
+
+def test_hold_offers_no_name_that_would_exempt_a_whole_collection(style):
+    refund = style.effect(lambda order, lines: None, name="refund", key="order")
+
+    async def handler(run):
+        await refund(7, [{"usd": 20, "at": run.attempt}])
+        fail_first(run)
+
+    assert 'varies="lines.FIELD"' in play(style, handler).error
+
+
+def test_hold_of_an_effect_without_a_key_names_the_input_that_differs(style):
+    refund = style.effect(lambda order, login: None, name="refund")
+
+    async def handler(run):
+        await refund(7, {"user": "ann", "token": f"hunter{run.attempt}"})
+        fail_first(run)
+
+    error = play(style, handler).error
+    assert "The two calls differ in login.token" in error
+    assert "hunter" not in error

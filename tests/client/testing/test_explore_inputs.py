@@ -245,7 +245,8 @@ def test_clock_or_credential_of_the_process_gets_a_note(kind: str) -> None:
         send = tenure.effect(Order.ship, **options)
         return crash(lambda run: send(order))
 
-    result = follow_advice(play, f'varies="self.extra.{name}"')
+    inner = ".X-Api-Key" if kind == "header" else ""
+    result = follow_advice(play, f'varies="self.extra.{name}{inner}"')
     assert result and ("from the clock" if kind in CLOCKS else "is a credential") in str(result)
     assert "fake" not in str(result)
 
@@ -388,3 +389,37 @@ def test_undeclared_object_of_a_fallback_is_reported() -> None:
     send = tenure.effect(lambda to, text: post(to), name="send", one_write=True)
     result = explore(handler, effects={"email": post}, faults=["rejection"])
     assert not result and "tenure.data(Wallet)" in str(result)
+
+
+@dataclass
+class Line:
+    usd: int
+    at: object
+
+
+@pytest.mark.parametrize(
+    ("build", "name"),
+    [
+        (lambda at: [Line(20, at), Line(5, at)], "order.at"),
+        (lambda at: [{"usd": 20, "extra": {"at": at}}], "order.extra.at"),
+        (lambda at: {"7": Line(20, at)}, "order.at"),
+        (lambda at: {"usd": 20, "X-Request-Id": at}, "order.X-Request-Id"),
+        (lambda at: {f"line_{number}": 20 for number in range(99)} | {"at": at}, "order.at"),
+    ],
+)
+@pytest.mark.parametrize("read", [time.time_ns, COUNTER.__next__], ids=["clock", "counter"])
+def test_advice_exempts_no_amount_beside_the_field_that_varies(build: Any, name: str, read: Any) -> None:
+    def play(**options: Any) -> Exploration:
+        refund = tenure.effect(lambda to, order: OUTBOX.append(to), name="refund", key="to", **options)
+        return crash(lambda run: refund("ann", build(read())))
+
+    follow_advice(play, f'varies="{name}"')
+
+
+def test_timestamp_of_a_message_is_named() -> None:
+    def play(**options: Any) -> Exploration:
+        ask = tenure.step(lambda messages: "ann", name="ask", **options)
+        send = sender(key="to")
+        return crash(lambda run: send(ask([{"content": "Hello", "extra": {"timestamp": time.time_ns()}}]), ""))
+
+    follow_advice(play, 'varies="messages.extra.timestamp"')

@@ -1,5 +1,7 @@
 /** The inputs of one call of a step or an effect: their stored forms, and what the call has changed in them. */
 
+import { digestArguments } from "../base/codec/instances.js";
+import { isPlainObject } from "../base/codec/json.js";
 import { readPart } from "../base/containers.js";
 import { CAPTURED, type Callable, THIS } from "../base/inputs/callables.js";
 import { type Inputs, isCurrent, overlaps } from "../base/inputs/inputs.js";
@@ -90,6 +92,21 @@ export class CallInputs {
     const stored = inputs || placement?.inputs;
     if (!stored) return this.given.hasKey ? this.older.listOtherArguments(placement?.arguments ?? "") : [];
     return isCurrent(stored) ? this.#inputs.listOther(stored, after) : this.older.listOther(stored);
+  }
+
+  /** Returns the arguments in which this call without a key differs from the one that has these digests. */
+  listOtherArguments(recorded: string): string[] {
+    const { args, callable } = this.given;
+    const [first] = args;
+    const given = args.length === 1 && isPlainObject(first) ? Object.entries(first) : undefined;
+    const fields = given?.flatMap(([name, each]) => (each === undefined ? [] : name)).sort();
+    const old = recorded.split(".");
+    const own = digestArguments([...args], undefined)
+      .split(".")
+      .slice(0, -1);
+    return own.flatMap((each, at) =>
+      each === old[at] ? [] : (fields ?? callable.parameters)[at] || `argument ${at + 1}`,
+    );
   }
 
   /** Returns whether `varies` excuses all the arguments in which another call of this attempt differs. */

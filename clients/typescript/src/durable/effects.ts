@@ -171,9 +171,7 @@ class Effect<T> {
     // Read this before waiting: an approval that another call requests from now on does not delay this effect.
     const isAfterRequest = approvals.requests.size > 0;
     const admission = rules.admission ?? (await path.admit(this.#effect));
-    const closest = facts.effects.get(admission.standsFor ?? "");
-    const other = closest?.name === this.call.name ? this.journaled.omitted.listOtherInputs("", closest.placement) : [];
-    if (other.length) admission.hold += `. The two calls differ in ${other.slice(0, INPUTS_MAX).join(", ")}`;
+    if (admission.hold) admission.hold += this.#explainDifference(facts.effects.get(admission.standsFor ?? ""));
     if (admission.holdsPath && admission.hold) throw await holdPath(this.state, this.#effect, admission.hold);
     const begin = () => this.#beginAndEnd(admission, isAfterRequest);
     // A completed effect is only read, so a shutdown or a hand-over need not wait for it.
@@ -183,6 +181,15 @@ class Effect<T> {
     // was not reached may belong to a task that only waits for the hand-over.
     if (this.#isNewWork) await handOver.admitEffect(this.call, this.journaled);
     return context.effects.during({ id: callId(key), mayRepeat: rules.policy.repeat }, begin);
+  }
+
+  /** Names the inputs in which this call differs from an earlier one of its function. */
+  #explainDifference(earlier: Record | undefined): string {
+    const { inputs, name } = this.call;
+    if (!inputs || earlier?.name !== name || !earlier.placement?.arguments) return "";
+    const { placement } = earlier;
+    const other = new Set([...inputs.listOtherArguments(placement.arguments), ...inputs.listOther({}, placement)]);
+    return other.size ? `. The two calls differ in ${[...other].slice(0, INPUTS_MAX).join(", ")}` : "";
   }
 
   get #isNewWork(): boolean {

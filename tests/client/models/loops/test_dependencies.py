@@ -1,5 +1,6 @@
 """Which recorded loop a loop with other dependencies continues, and what its hold tells an operator."""
 
+import asyncio
 import contextlib
 import dataclasses
 import uuid
@@ -120,3 +121,17 @@ async def test_sub_agent_never_continues_for_another_shared_customer(has_failed)
 
     ended = await testing.run(handler, attempts=2)
     assert ["bob" in each for each in answers] == [has_failed], ended
+
+
+async def test_effect_after_a_finished_loop_is_held_with_the_new_field():
+    reply = tenure.effect(lambda words: None, name="reply")
+
+    async def handler(run):
+        deps = Deps("ann", "pro" if run.attempt > 1 else None)
+        loop = Loop.start(Framework(), "support", ["hello"], deps, state={"deps": deps})
+        with loop.watching():
+            words = await loop.turn(IN_LOOP, lambda: str(uuid.uuid4()))
+        await asyncio.to_thread(reply, words)
+        fail_first(run)
+
+    assert 'pass varies="deps.extra" to the adapter' in (await testing.run(handler, attempts=2)).error

@@ -43,7 +43,16 @@ from tenure.testing._explore import wall_clock
 from tenure.testing._explore.connection import MemoryConnection
 from tenure.testing._explore.loop import SimulationLoop
 from tenure.testing._explore.scenario import Crash, EffectCall, Fault, Finding, Scenario, shorten
-from tenure.testing._explore.varying import DIFFERS, IS_LOST, SeenCall, Varying, list_fields, quote, read_identity
+from tenure.testing._explore.varying import (
+    DIFFERS,
+    IS_LOST,
+    SeenCall,
+    Varying,
+    list_fields,
+    narrow,
+    quote,
+    read_identity,
+)
 from tenure.testing._fake.history import History
 from tenure.testing._fake.lifecycle import RETRYING, SUCCEEDED, TIMEOUT, Attempt, Report, decide_outcome
 from tenure.testing._fake.options import check_starting_deadline
@@ -320,7 +329,8 @@ class Occurrence:
     def _calling(self, calling: Callable[..., Any], token: int, call: Call, kind: object, arguments: object) -> Any:
         self._reached.add(call.key)
         if call.key not in self._scenario.calls:
-            self._scenario.calls[call.key] = SeenCall(call, token, read_identity(call, arguments))
+            inputs = call.inputs.copy if call.inputs else {}
+            self._scenario.calls[call.key] = SeenCall(call, token, read_identity(call, arguments), copy=inputs)
         return calling(call, kind, arguments)
 
     def _read_inputs(
@@ -348,6 +358,8 @@ class Occurrence:
         is_cause = consequence == "loss" or "loss" not in scenario.varying.values()
         if is_cause and self.trial is None:
             why = IS_LOST if consequence == "loss" else DIFFERS
+            if why == DIFFERS and call.inputs and call.key in scenario.calls:
+                names = narrow(names, scenario.calls[call.key].copy, call.inputs.copy)
             self._job.varying.add(call, names, why, is_held=consequence != "rerun")
             if consequence == "loss" or call.name not in scenario.varying:
                 scenario.varying[call.name] = consequence

@@ -45,6 +45,7 @@ IS_CLOCK = "is a time from the clock"
 OTHERWISE = "Otherwise, take each such value from a step, and return data instead of changing it."
 PROSE_WORDS_MIN = 3
 RECENT_S = 86_400
+_HEADER = re.compile(r"[A-Za-z]+([.-][A-Za-z]+)+")  # Other keys that are no identifiers may be values.
 _WORD = re.compile(r"\w[\w-]*")
 _RANDOM_ID = re.compile(r"(?=[0-9]*[a-f])(?=[a-f]*[0-9])[0-9a-f]{8}|[0-9a-f]{8}(-[0-9a-f]{4}){3}")
 _FORMAT = re.compile(rb"^tenure-value:\d+:")  # precedes a result that is more than JSON
@@ -57,6 +58,7 @@ class SeenCall(NamedTuple):
     token: int  # of the attempt that has made it first
     identity: dict[str, object]  # a copy of each field of its arguments, if it has no key
     is_loop: bool = False
+    copy: Mapping[str, Any] = {}  # of its inputs
 
 
 def read_identity(call: Call, arguments: object) -> dict[str, object]:
@@ -219,15 +221,41 @@ def quote(name: str) -> str:
     return name if name.endswith("'") else f'"{name}"'
 
 
-def list_fields(copy: Mapping[str, Any], prefix: str = "") -> dict[str, object]:
-    """Return the innermost parts of a copy that ``varies=`` can name."""
-    fields: dict[str, object] = {}
+def list_fields(copy: Mapping[str, Any]) -> dict[str, object]:
+    """Return the innermost parts of a copy that ``varies=`` can name. A field of many items has all their values."""
+    fields: defaultdict[str, list[object]] = defaultdict(list)
+
+    def take_fields(part: Any, name: str) -> object:
+        """Move the fields of a part to ``fields``, and return the rest."""
+        if type(part) is list:
+            return [take_fields(each, name) for each in part]
+        if type(part) is not dict:
+            return part
+        rest = {}
+        for key, each in part.items():
+            if key.isidentifier() or (_HEADER.fullmatch(key) and type(each) not in (list, dict)):
+                add(each, f"{name}.{key}")
+            elif key != CLASS:
+                rest[key] = take_fields(each, name)
+        return rest
+
+    def add(part: Any, name: str) -> None:
+        if (rest := take_fields(part, name)) or type(part) is not dict:
+            fields[name].append(rest)
+
     for name, each in copy.items():
-        if type(each) is dict and all(key.isidentifier() or key == CLASS for key in each):
-            fields |= list_fields(each, f"{prefix}{name}.")
-        elif name != CLASS:
-            fields[prefix + name] = each
-    return fields
+        add(each, name)
+    return dict(fields)
+
+
+def narrow(names: Iterable[str], first: Mapping[str, Any], later: Mapping[str, Any]) -> list[str]:
+    """Replace each input that differs with those of its fields that do, if both copies have the same ones."""
+    old, new = list_fields(first), list_fields(later)
+    found = []
+    for name in names:
+        inner = [each for each in old | new if is_within(each, [name]) and old.get(each) != new.get(each)]
+        found += inner if inner and all(each in old and each in new for each in inner) else [name]
+    return found
 
 
 def _find_root(name: str) -> str:
