@@ -28,7 +28,7 @@ classes = {each for module in modules for each in vars(module).values() if isins
 print(json.dumps([reference_to(each) for each in classes if each.__module__.startswith("tenure.")]))
 """
 # No result or error can hold an instance of these.
-NOT_STORED = {"Idempotency", "IdempotentOptions"}
+NOT_STORED = {"Idempotency", "IdempotentOptions", "Reducer", "_Field"}
 
 
 def run_python(program, environment=()):

@@ -62,7 +62,7 @@ def in_virtual_time(test):
                     assert cluster.now_us < world.longest_s * SECOND, "the test hangs"
                     cluster.run_until(cluster.now_us + SECOND)
                 task.result()
-                assert not cluster.checkers.violations
+                assert not cluster.checkers.violations, cluster.checkers.violations
             finally:
                 for loop in cluster.loops:
                     loop.end()
@@ -70,6 +70,7 @@ def in_virtual_time(test):
     return run
 
 
+@tenure.resource
 class SlowWorld:
     def __init__(self):
         self.requests = Counter()

@@ -22,6 +22,7 @@ def world():
     return SlowWorld()
 
 
+@tenure.resource
 class Provider:
     """Counts requests by the last part of their path. ``status_of`` gets that part."""
 
