@@ -59,6 +59,7 @@ def test_replay_without_its_receipt_is_held():
 def test_replay_without_its_objects_receipt_is_held():
     send, sent = create_sender(key="to")
 
+    @tenure.data
     class Order:
         def __init__(self):
             self.receipt = ""
