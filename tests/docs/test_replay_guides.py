@@ -20,6 +20,20 @@ async def test_second_attempt_prints_the_shown_lines(capsys):
     assert capsys.readouterr().out.strip() == block("guide/steps-and-effects.md", "attempt 2")
 
 
+@pytest.mark.parametrize(("usd", "state"), [(20, "succeeded"), (50, "held")])
+async def test_marked_refund_is_compared_by_its_private_amount(usd, state):
+    program = await execute(block("guide/steps-and-effects.md", "class Refund"), tenure=tenure)
+
+    def handler(run):
+        bank = program.Bank()
+        bank.calls = run.attempt
+        bank.pay(program.Refund(7, 20 if run.attempt == 1 else usd))
+        if run.attempt == 1:
+            raise ValueError("something broke")
+
+    assert (await asyncio.to_thread(testing.run, handler, attempts=2)).state == state
+
+
 async def test_declined_charge_is_tried_again():
     answers = [{"status": "declined", "reason": "no funds"}, {"status": "paid", "id": "receipt"}]
     bank = Mock(**{"charge.side_effect": answers})
