@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection
 
-from tenure._durable.inputs import Inputs, Sources, is_present_form, is_within
+from tenure._durable.inputs import ITEM_DIGITS, Inputs, Sources, is_present_form, is_within
 from tenure._durable.older_inputs import OlderArguments, OlderInputs
 from tenure._inspection.identity.hashing import Conversations
 from tenure._inspection.identity.older_values import Reducer
@@ -23,8 +23,9 @@ class CallInputs(Inputs):
         self.older = OlderInputs(sources, arguments, reducer, conversations)
 
     def encode(self, changed: Collection[str] = ()) -> str:
-        """Return the stored form, after a call that has changed these inputs."""
-        return self.digests + self.older.encode(changed)
+        """Return the stored form, after a call that has changed these inputs. It is "" if its identity says all."""
+        older = self.older.encode(changed)
+        return self.digests + older if older or len(self.digests) > ITEM_DIGITS else ""
 
     def list_other(self, recorded: str, changed: Collection[str] = ()) -> list[str]:
         if not recorded or is_present_form(recorded):

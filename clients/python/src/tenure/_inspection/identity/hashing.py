@@ -16,7 +16,9 @@ import hashlib
 import json
 import math
 import uuid
+from collections.abc import Iterable
 from dataclasses import dataclass, field
+from itertools import chain
 from typing import Any, NamedTuple
 
 from tenure._base.fingerprint import dump_canonical, start_hash
@@ -27,9 +29,12 @@ REMEMBERED_MAX = 8
 CHARACTERS_MAX = 4_000_000
 # A shorter text is quick to hash again, and must not displace a conversation.
 CHARACTERS_MIN = 2_000
+# `copy_flat_dicts` is slower than a loop for fewer items.
+FLAT_ITEMS_MIN = 4
 # Stands for the messages while the head and the tail are serialized. No value contains it.
 _GAP = uuid.uuid4().hex
 _ONLY_TEXT = frozenset({str})
+_SAME_AS_TEXT = frozenset({str, int, type(None)})  # Two of these values are equal only if their texts are.
 
 
 class Hash(NamedTuple):
@@ -134,6 +139,15 @@ def _dump_items(items: list[object]) -> str:
     return _dump_copy(items)[1:-1]
 
 
+def copy_flat_dicts(items: Iterable[Any], value_types: frozenset[type]) -> list[Any]:
+    """Copy dicts that have only texts as keys, and only such values, without a loop in Python. Return [] for others."""
+    items = tuple(items)
+    copies = list(map(dict.copy, items)) if {dict}.issuperset(map(type, items)) else []
+    has_text_keys = _ONLY_TEXT.issuperset(map(type, chain.from_iterable(copies)))
+    values = chain.from_iterable(map(dict.values, copies))
+    return copies if has_text_keys and value_types.issuperset(map(type, values)) else []
+
+
 class _Copier:
     """Copies a value as canonical data. Two copies are equal only if their texts are."""
 
@@ -153,7 +167,8 @@ class _Copier:
                     fields[name] = self.copy(each)
             return fields
         if kind is list or kind is tuple:
-            items = [self.copy(each) for each in value]
+            items = copy_flat_dicts(value, _SAME_AS_TEXT) if len(value) >= FLAT_ITEMS_MIN else []
+            items = items or [self.copy(each) for each in value]
             if len(items) > len(self.longest_list):
                 self.longest_list = items
             return items

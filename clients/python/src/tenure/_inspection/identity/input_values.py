@@ -28,6 +28,7 @@ from tenure._inspection.class_marks import Kind, kind_of
 from tenure._inspection.codec.loaded_classes import derives
 from tenure._inspection.codec.object_state import by_class, has, layout_of
 from tenure._inspection.databases.lazy_values import name_row
+from tenure._inspection.identity.hashing import FLAT_ITEMS_MIN, copy_flat_dicts
 from tenure._inspection.identity.input_parts import CLASS, TAG, Undeclared, split, split_object
 
 # An object with more values than this is copied once, as a digest, if it is deep or inside a collection. A graph would
@@ -98,6 +99,10 @@ class Reader:
         cls = type(value)
         if cls is list or cls is tuple:
             self._count += len(value)
+            flat = copy_flat_dicts(value, OWN_FORM) if len(value) >= FLAT_ITEMS_MIN and not self._varies else []
+            if flat and not any(map(self._is_restored, value)):
+                self._count += sum(map(len, flat))
+                return flat
             return [each if type(each) in OWN_FORM else self.read(each, name) for each in tuple(value)]
         if cls is dict and "configurable" not in value:
             return self._read_dict(value.copy(), name)

@@ -127,7 +127,8 @@ def _copy_with(value: Any, changes: dict[Any, Any]) -> Any:
 def omit_exempt(value: Any, name: str, varies: Collection[str]) -> Any:
     """Return data with the digest of a value, but without the fields that ``varies`` names or that are resources."""
     if type(value) in (list, tuple):
-        return [omit_exempt(each, name, varies) for each in value]
+        has_none = not varies and _are_flat_dicts(value)
+        return value if has_none else [omit_exempt(each, name, varies) for each in value]
     if find_mark(type(value)) is Kind.RESOURCE:
         return None
     is_opaque = may_load(value) or type(value).__module__.startswith("tenure.")
