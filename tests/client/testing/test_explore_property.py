@@ -21,6 +21,7 @@ pytestmark = pytest.mark.gate
 UNCLEAR = (TimeoutError, ValueError, tenure.TenureError)
 
 
+@tenure.resource
 class Shop:
     def __init__(self) -> None:
         self.effects: dict[str, list[Any]] = {"card": [], "invoice": [], "receipt": []}
