@@ -27,9 +27,11 @@ from tests.client.durable.support import (
     fail_first,
     retry,
     run_in_memory,
+    triggered,
     wait_for_doubts,
     wait_for_successes,
 )
+from tests.end_to_end.operating import command
 
 
 def play(style, handler, **given):
@@ -714,3 +716,20 @@ def test_hold_of_an_effect_without_a_key_names_the_input_that_differs(style):
     error = play(style, handler).error
     assert "The two calls differ in login.token" in error
     assert "hunter" not in error
+
+
+@pytest.mark.process
+async def test_command_names_the_input_that_makes_an_effect_new(address):
+    @tenure.effect
+    async def refund(order, login):
+        pass
+
+    async def handler(run):
+        await refund(7, {"user": "ann", "token": f"hunter{run.attempt}"})
+        fail_first(run)
+
+    async with triggered(address, handler) as job:
+        await job.doubt()
+        shown = " ".join((await command("job", "held", job.name, address=address)).split())
+    assert "The two calls differ in login.token" in shown
+    assert "hunter" not in shown
