@@ -7,6 +7,7 @@ import shutil
 import subprocess
 import sys
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 import tenure
@@ -71,11 +72,11 @@ async def test_leader_is_elected_and_replaced(environment, tmp_path):
 
 
 async def test_key_completes_once_across_a_restart(environment, tmp_path):
-    charges = []
+    bank = Mock()
 
     async def charge(order):
-        charges.append(order)
-        return f"receipt {len(charges)}"
+        bank.charge(order)
+        return f"receipt {bank.charge.call_count}"
 
     for _ in range(2):
         async with serving(environment, tmp_path) as address:
@@ -83,4 +84,4 @@ async def test_key_completes_once_across_a_restart(environment, tmp_path):
             once = agent.idempotent(key=lambda order: order)(charge)
             async with agent.lifespan():
                 assert [await once("order-7"), await once("order-7")] == ["receipt 1"] * 2
-    assert charges == ["order-7"]
+    bank.charge.assert_called_once_with("order-7")

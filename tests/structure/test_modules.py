@@ -67,6 +67,7 @@ def is_own(node: ast.AST) -> bool:
 FOREIGN = {"os._exit", "loop._selector", "made._transport", "error.response._client"}
 # Those of Django's models and SQLAlchemy's rows and transactions.
 FOREIGN |= {"model._state", "row._data", "row._parent", "row._parent._keys", "transaction._connections"}
+FOREIGN |= {"proxy._setup"}  # of Django's lazy objects
 
 
 def test_no_file_uses_a_private_member_of_another() -> None:

@@ -67,12 +67,8 @@ def subject_lines(question: story_pb2.Question) -> list[str]:
     if may_repeat_earlier_call:  # The call was held before it ran, so show the earlier call.
         earlier = entry.stands_for
         lines.append(f"{label('earlier')}{describe(earlier.name, earlier.detail)}: {display.enum(earlier, 'state')}")
-        # The rest of the client's explanation repeats those two lines. These parts say what has changed.
-        for start in ("The agent ", "The two calls "):
-            _, is_found, advice = entry.error.rpartition(f". {start}")
-            if is_found:
-                lines.append(f"  {start}{display.one_line(advice)}")
-                break
+        if entry.error:  # It names the input that differs, and the remedy.
+            lines.append(f"{label('why')}{display.one_line(entry.error)}")
     else:
         if entry.started_wall_ms:
             lines[0] += f", started {display.wall(entry.started_wall_ms)}"

@@ -15,6 +15,7 @@ from tenure._durable import decisions
 from tenure._durable.calls import Call, call_id
 from tenure._durable.decisions import Action, Decision
 from tenure._durable.facts import Facts, FailedCall, Lookup
+from tenure._durable.input_advice import advise_varies
 from tenure._durable.journal import releases
 from tenure._durable.journal.entries import Answer, Entry, Outcome, Owed, StoppedCall
 from tenure.v1 import dedup_pb2, job_pb2
@@ -154,7 +155,9 @@ def ask(case: Fields) -> list[Any]:
         hand_overs = [StoppedCall(1, known["handedOverBefore"])] if "handedOverBefore" in known else []
         return decisions.decide_return(facts, hand_overs) or ["succeed"]
     asks = {
-        "inputs": lambda: decisions.decide_inputs(facts, call, fields["other"], can_run_again="canRunAgain" in given),
+        "inputs": lambda: decisions.decide_inputs(
+            facts, call, fields["other"], can_run_again="canRunAgain" in given, advise=advise_varies
+        ),
         "step": lambda: decisions.decide_step(was_saved="wasSaved" in given, is_usable="isUsable" in given),
         "step result": lambda: decisions.decide_step_result(
             facts, call_id(call.key), is_in_effect="isInEffect" in given
