@@ -53,7 +53,10 @@ def question_lines(
     question: story_pb2.Question, occurrence: job_pb2.Occurrence, flags: str, write: Command | None = None
 ) -> list[str]:
     """Return the lines about one effect in doubt: the call, what is known about it, and each answer's command."""
-    lines = [*subject_lines(question), *(f"  {display.one_line(note)}" for note in question.notes)]
+    lines = subject_lines(question)
+    if _is_held_before_start(question.entry) and question.entry.error:  # It names what differs, and the remedy.
+        lines.append(label("why") + display.one_line(question.entry.error))
+    lines += (f"  {display.one_line(note)}" for note in question.notes)
     for action in question.actions:
         lines += action_lines(action, (write or command)(action, occurrence, flags))
     return lines
@@ -63,18 +66,20 @@ def subject_lines(question: story_pb2.Question) -> list[str]:
     """Return the call that a question is about, with its error or the earlier call."""
     entry = question.entry
     lines = [label(question.heading) + describe(entry.name or entry.key, entry.detail)]
-    may_repeat_earlier_call = entry.HasField("stands_for") and not entry.whole_path
-    if may_repeat_earlier_call:  # The call was held before it ran, so show the earlier call.
+    if _is_held_before_start(entry):
         earlier = entry.stands_for
         lines.append(f"{label('earlier')}{describe(earlier.name, earlier.detail)}: {display.enum(earlier, 'state')}")
-        if entry.error:  # It names the input that differs, and the remedy.
-            lines.append(f"{label('why')}{display.one_line(entry.error)}")
     else:
         if entry.started_wall_ms:
             lines[0] += f", started {display.wall(entry.started_wall_ms)}"
         if entry.error:
             lines.append(f"  {format_error(entry)}")
     return lines
+
+
+def _is_held_before_start(entry: job_pb2.ProgressEntry) -> bool:
+    """Return whether a call has not run, because it may repeat an earlier one."""
+    return entry.HasField("stands_for") and not entry.whole_path
 
 
 def format_error(entry: job_pb2.ProgressEntry) -> str:

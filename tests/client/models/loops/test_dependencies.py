@@ -43,7 +43,7 @@ async def test_commands_show_the_advice_for_a_new_field(address):
 
     async with triggered(address, handler) as job:
         await job.doubt()
-        for words in (["explain"], ["job", "held"]):
+        for words in (["explain", "-o", "wide"], ["job", "held"]):
             shown = " ".join((await command(*words, job.name, address=address)).split())
             assert "'support' has started a new loop" in shown, shown
             assert 'pass varies="deps.extra" to the adapter' in shown, shown
