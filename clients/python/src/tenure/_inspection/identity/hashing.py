@@ -139,7 +139,7 @@ def _dump_items(items: list[object]) -> str:
     return _dump_copy(items)[1:-1]
 
 
-def copy_flat_dicts(items: Iterable[Any], value_types: frozenset[type]) -> list[Any]:
+def copy_flat_dicts(items: Iterable[Any], value_types: frozenset[object]) -> list[Any]:
     """Copy dicts that have only texts as keys, and only such values, without a loop in Python. Return [] for others."""
     items = tuple(items)
     copies = list(map(dict.copy, items)) if {dict}.issuperset(map(type, items)) else []
