@@ -32,6 +32,7 @@ WAIT_S = 60
 EVERYONE = ["ann", "bob", "eve"]
 
 
+@tenure.resource
 class Shop:
     """The replicas of mailer.py for one job, and their server."""
 
