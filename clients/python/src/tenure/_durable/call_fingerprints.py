@@ -97,7 +97,9 @@ class CallFingerprint(Fingerprint):
         parts = (payload_hash, MARKER, name, _PYTHON, agent, code, definition, whole)
         head = b"".join(each[:size].ljust(size, b"\0") for each, size in zip(parts, _SIZES, strict=False))
         self = cls((head + callee.agent.encode() + b"\0" + bytes.fromhex(inputs.digests[ITEM_DIGITS:]))[:BYTES_MAX])
-        self._callee, self.inputs, self._payload = callee, inputs, payload
+        self._callee = callee
+        self.inputs = inputs
+        self._payload = payload
         return self
 
     def explain_difference(self, key: str, stored: bytes) -> str:

@@ -116,7 +116,8 @@ class OlderInputs:
         return islice(chain.from_iterable(combinations(names, count) for count in range(len(names))), CHOICES_MAX)
 
     def _read_roots(self) -> dict[str, object]:
-        sources, arguments = self._sources, self._arguments.values
+        sources = self._sources
+        arguments = self._arguments.values
         variables = read_present(sources.captured).items()
         captured = {name: each for name, each in variables if name not in arguments and not is_credential(name)}
         return {**arguments, **({} if sources.instance is None else {"self": sources.instance}), **captured}

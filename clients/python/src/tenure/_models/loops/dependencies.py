@@ -90,7 +90,8 @@ class Dependencies:
         """Return the subject under which this loop is recorded, or else its own."""
         run = self._run
         digests = {name: each for part in self._parts.items() for name, each in _list_digests(*part).items()}
-        first_subject, first_digests = self.subject, digests
+        first_subject = self.subject
+        first_digests = digests
         if digests or self.subject != self._whole_subject:
             call = Call(run.key(f"loop-first-{self._which}-{self._number}"), self._agent, "start")
             step = Step(run, call, functools.partial(lambda: [self.subject, digests]))

@@ -164,7 +164,8 @@ class Loop:
             failed = numbering.find_failed(self._dependencies)
             # Release 0.10.0 has recorded a second try as another loop if tools had changed its subject.
             if failed and (numbering is self._numbering or not await self._numbering.has_seats(self._run, driver)):
-                self._numbering, self._dependencies = numbering, failed
+                self._numbering = numbering
+                self._dependencies = failed
                 break
         else:
             self._numbering = self._find_numbering(await self._dependencies.choose_subject(driver, is_recorded))
