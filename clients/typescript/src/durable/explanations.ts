@@ -111,7 +111,7 @@ function advise(facts: Facts, record: Record): string {
   return adviseNewLoop(facts, record) || KEEP_PATH + forArguments;
 }
 
-/** Returns the advice for an unreached effect that may rest on a loop which has started anew, or else "". */
+/** Returns the advice for an unreached effect that may depend on a loop that has started again, or else "". */
 function adviseNewLoop({ newLoop }: Facts, record: Record): string {
   const isInTool = enclosingIds(record).length >= 2;
   if (!newLoop || !(isInTool || newLoop.other.length)) return "";

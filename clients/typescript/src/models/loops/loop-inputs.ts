@@ -81,8 +81,8 @@ export class LoopInputs {
   }
 
   /**
-   * Returns whether a tool has captured other work than in the recorded loop, so that this is a new loop. That is told
-   * as in release 0.10.0, which ignores clocks and credentials: for those, a hold is safer than a second loop.
+   * Returns whether a tool has captured other work than in the recorded loop, so that this is a new loop. Like release
+   * 0.10.0, it ignores clocks and credentials. For those, a hold is safer than a second loop.
    */
   isOtherWork({ inputs, captured = {} }: RecordedInputs = {}, after = ""): boolean {
     const differing = inputs ? this.#inputs.findOther(inputs, after).map(({ root }) => root.id) : undefined;
