@@ -72,7 +72,7 @@ async def test_a_deadlock_loses_nothing_and_the_next_attempt_commits(database, a
             if len(attempts) > 1:
                 await blocked[0]
 
-            @tenure.effect(one_write=True)
+            @tenure.effect(one_write=True, varies=("attempts", "blocked"))
             async def commit():
                 return await postgres.once(connection, run, write)
 

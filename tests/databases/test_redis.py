@@ -1,6 +1,5 @@
 """Fenced writes in a real Redis and a real Valkey (``make test-databases``)."""
 
-import time
 from contextlib import suppress
 
 import pytest
@@ -174,15 +173,17 @@ async def test_redis_cluster_needs_one_hash_tag_for_keys_only(cluster_url, lease
         assert await once(cluster, lease, *commands, key="all", name="{r}") == replies
 
 
-@pytest.mark.parametrize("counters", ["ab", "aa"])
-def test_default_key_is_for_one_piece_of_work(server, counters):
+@pytest.mark.parametrize(
+    ("second", "state"), [(("b", 20.5), "failed"), (("a", 50.5), "failed"), (("a", 20.5), "succeeded")]
+)
+def test_default_key_is_for_one_piece_of_work(server, second, state):
     def handler(run):
         with servers.redis("redis") as url, redis.Redis.from_url(url) as other:
             once_sync(other, run, ("INCR", "elsewhere"))
         once_sync(server, run, ("INCR", "named"), name="another fence")
-        for counter in counters:
+        for counter, amount in (("a", 20.5), second):
             with suppress(tenure.InvalidArgument):
-                once_sync(server, run, ("INCR", counter), ("SET", "at", time.time()))
+                once_sync(server, run, ("INCR", counter), ("SET", "amount", amount))
 
     ended = testing.run(handler, attempts=2)
-    assert (ended.state, server.mget("a", "b")) == ("succeeded" if counters == "aa" else "failed", [b"1", None])
+    assert (ended.state, server.mget("a", "b")) == (state, [b"1", None])
