@@ -75,6 +75,7 @@ SCALED_VOTER = {
     "sidecar.core.extensions.access.audit.PEOPLE_PARTITION_MAX": 16,
     "sidecar.core.jobs.trimmed.BYTES_MAX": 16 * 2_048,
     "sidecar.core.kernel.event_history._TRIM_EVENTS": 16,
+    "sidecar.core.kernel.sealed.FETCHED_MAX": 100,
     "sidecar.services.ended_runs.RUNS_MAX": 16,
     "sidecar.services.sessions.outbox.ITEMS_MAX": 480,
     "sidecar.services.sessions.pending.OPERATIONS_MAX": SCALED.slots + 24,

@@ -92,6 +92,19 @@ def without_revision(result):
     return {name: getattr(result, name) for name in result.__struct_fields__ if name != "revision"}
 
 
+@pytest.mark.parametrize(("body_bytes", "count"), [(0, 3 * sealed.FETCHED_MAX), (64 << 10, 400)])
+def test_written_rows_in_memory_are_bounded(body_bytes, count):
+    rows = sealed.SealedRows(0, [])
+    keys = [b"%06d" % number for number in range(count)]
+    for serial, key in enumerate(keys, 1):
+        rows.add(sealed.Change(sealed.Row(serial, key, 1, bytes(body_bytes)), key, 0))
+        rows.note_written(serial)
+        rows.trim()
+    kept = sum(map(rows.is_known, keys))
+    assert 0 < kept <= sealed.FETCHED_MAX
+    assert kept * body_bytes <= sealed.FETCHED_BYTES_MAX
+
+
 @pytest.mark.gate
 @pytest.mark.parametrize("seed", range(3))
 def test_place_of_a_row_changes_no_answer(seed, tmp_path, monkeypatch):
