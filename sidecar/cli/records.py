@@ -202,7 +202,9 @@ async def _question_lines(target: Target, channel: Channel, record: dedup_pb2.Re
         whole_path=record.placement.whole_path,
     )  # fmt: skip
     entry = next((each for each in facts.list_doubts(occurrence) if each.key == record.key), unlisted)
-    return review.question_lines(ask(occurrence, entry), occurrence, target.connection_flags, choose_commands(target))
+    question = ask(occurrence, entry)
+    question.entry.ClearField("error")  # `get` has printed all of it.
+    return review.question_lines(question, occurrence, target.connection_flags, choose_commands(target))
 
 
 @calling

@@ -53,6 +53,7 @@ async def test_every_view_has_the_whole_text(terminal: Terminal, kind: str) -> N
         for form in ("", " -o wide"):
             text = await read(terminal, view + form)
             assert TEXT in text and ANSWERS.get(kind, "") in text
+            assert "dedup get" not in view or text.count(TEXT) == 1, text
             assert is_about_a_path(text) == (kind == "path"), text
             assert kind == "state" or "lacks a change" not in text
             assert kind != "doubt" or re.search("None.*change.*state", text)
