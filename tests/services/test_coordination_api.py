@@ -85,3 +85,16 @@ async def test_key_completes_once_across_a_restart(environment, tmp_path):
             async with agent.lifespan():
                 assert [await once("order-7"), await once("order-7")] == ["receipt 1"] * 2
     bank.charge.assert_called_once_with("order-7")
+
+
+async def test_mismatch_names_the_input_that_differs(environment, tmp_path):
+    async def charge(order, amount):
+        return amount
+
+    async with serving(environment, tmp_path) as address:
+        agent = tenure.Agent("billing", address=address)
+        once = agent.idempotent(key=lambda order, amount: order)(charge)
+        async with agent.lifespan():
+            assert await once("order-7", 20) == 20
+            with pytest.raises(tenure.RecordMismatch, match=r"with another value of amount\."):
+                await once("order-7", 50)

@@ -21,7 +21,8 @@ from sidecar.consensus.sealed.database import SqliteDatabases
 from sidecar.consensus.snapshots import FileSnapshotStore
 from sidecar.consensus.transport import TcpPeerTransport
 from sidecar.core.coordinator.coordinator import Coordinator
-from sidecar.core.kernel.levels import LEVEL, OLDEST_SERVED
+from sidecar.core.kernel.commands import SetLevel
+from sidecar.core.kernel.levels import LEVEL, OLDEST_SERVED, RELEASES
 from sidecar.host.clock import SystemClock
 from sidecar.proposer import AsyncProposer
 from sidecar.services.calls.access.authentication import OPEN
@@ -74,6 +75,11 @@ async def serve(directory):
     has_level = asyncio.Event()
     proposer.on_level.append(has_level.set)
     if proposer.machine.level < OLDEST_SERVED:
+        await has_level.wait()
+    if proposer.machine.level < LEVEL:  # In a whole sidecar, duties/levels.py raises the level of a new cluster.
+        has_level.clear()
+        command = SetLevel(level=LEVEL, release=RELEASES[LEVEL], actor="tests", reason="the cluster is new")
+        proposer.submit(command, lambda outcome: None, timeout_ms=60_000)
         await has_level.wait()
     hub = WatchHub(proposer.machine, proposer, proposer.read_barrier)
     runtime = NodeRuntime(Settings(node_id="n1"), clock, node, proposer, hub)
