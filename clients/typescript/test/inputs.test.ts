@@ -200,6 +200,56 @@ test("the hold of an effect without a key names the input that differs", async (
   assert.match(error, /The two calls differ in _login\./);
 });
 
+const COLLECTIONS: Record<string, (line: object) => unknown> = {
+  array: (line) => [line],
+  "nested array": (line) => [[line]],
+  set: (line) => new Set([line]),
+  map: (line) => new Map([["ann", line]]),
+  "object with IDs as keys": (line) => ({ 7: line }),
+};
+
+for (const [kind, collect] of Object.entries(COLLECTIONS)) {
+  test(`varies names one field of every item: ${kind}`, async () => {
+    const define = (varies: string[]) => effect("refund", (_lines: unknown) => {}, { key: () => 7, varies });
+    const [plain, advised, bare] = [define([]), define(["_lines.at"]), define(["at"])];
+    const { error } = await runAgain((run) => plain(collect({ usd: 20, at: run.attempt })), "held");
+    assert.match(error, /\{ varies: "_lines.FIELD" \} to its step or effect\. FIELD is/);
+    await runAgain((run) => advised(collect({ usd: 20, at: run.attempt })));
+    await runAgain((run) => advised(collect({ usd: run.attempt, at: run.attempt })), "held");
+    await runAgain((run) => bare(collect({ usd: 20, at: run.attempt })), "held");
+  });
+}
+
+test("a list without fields is advised by its name", async () => {
+  const send = effect("send", (_tags: number[]) => {}, { key: () => 7 });
+  const { error } = await runAgain((run) => send([run.attempt]), "held");
+  assert.match(error, /\{ varies: "_tags" \}/);
+  assert.doesNotMatch(error, /FIELD/);
+});
+
+test("the advice for a field of a list ends the hold", async (t) => {
+  let refunds = 0;
+  const pay = resource((_order: number, _lines: object[]) => void refunds++);
+  const deploy = (varies: string[]) => effect("refund", pay, { key: (order) => order, varies });
+  let refund = deploy([]);
+  const { name, ended } = await start(t, sidecar, async (run) => {
+    await refund(7, [{ usd: 20, at: run.attempt }]);
+    assert.notEqual(run.attempt, 1);
+  });
+  assert.match((await ended()).error, /varies: "_lines.FIELD"/);
+  refund = deploy(["_lines.at"]);
+  await settle(t, sidecar, name, "new-path");
+  assert.deepEqual([(await ended()).state, refunds], ["succeeded", 1]);
+});
+
+test("a hold shows a mistyped field beside the right one", async () => {
+  const define = (varies: string[]) => effect("refund", (_id: number, _order: object) => {}, { key: () => 7, varies });
+  const [mistyped, advised] = [define(["_order.tiemstamp"]), define(["_order.tiemstamp", "_order.timestamp"])];
+  const { error } = await runAgain((run) => mistyped(7, { usd: 20, timestamp: run.attempt }), "held");
+  assert.match(error, /varies: \["_order.tiemstamp","_order.timestamp"\]/);
+  await runAgain((run) => advised(7, { usd: 20, timestamp: run.attempt }));
+});
+
 test("a renamed parameter neither holds nor hides an amount", async () => {
   const key = (order: number) => order;
   const first = effect("refund", (_order: number, _amount: number, _fee: number) => {}, { key });

@@ -7,6 +7,7 @@ import datetime
 import functools
 import gc
 import io
+import itertools
 import logging
 import os
 import re
@@ -719,7 +720,7 @@ def test_hold_of_an_effect_without_a_key_names_the_input_that_differs(style):
 
 
 @pytest.mark.process
-async def test_command_names_the_input_that_makes_an_effect_new(address):
+async def test_commands_name_the_input_that_makes_an_effect_new(address):
     @tenure.effect
     async def refund(order, login):
         pass
@@ -729,7 +730,63 @@ async def test_command_names_the_input_that_makes_an_effect_new(address):
         fail_first(run)
 
     async with triggered(address, handler) as job:
-        await job.doubt()
+        doubt = await job.doubt()
         shown = " ".join((await command("job", "held", job.name, address=address)).split())
+        record = " ".join((await command("dedup", "get", doubt.key, address=address)).split())
     assert "The two calls differ in login.token" in shown
-    assert "hunter" not in shown
+    assert record.count("The two calls differ in login.token") == 1
+    assert "hunter" not in shown + record
+
+
+@pytest.mark.process
+async def test_advice_for_a_field_of_a_list_ends_the_hold(address, style):
+    refunds = Log()
+    clock = itertools.count()
+
+    def deploy(amounts=(20, 20), **options):
+        refund = style.effect(lambda order, lines: refunds.append(order), name="refund", key="order", **options)
+
+        async def handler(run):
+            await refund(7, [{"usd": amounts[run.attempt > 1], "at": next(clock)}])
+            fail_first(run)
+
+        return handler
+
+    explored = tenure.testing.explore(style.handler(deploy()), effects={"refund": refunds}, faults=["crash"])
+    (field,) = set(re.findall(r'pass varies="(.*?)" to its decorator', str(explored)))
+    assert field == "lines.at"
+    refunds.clear()
+
+    releases = Log([deploy()])
+
+    async def latest(run):
+        await releases[-1](run)
+
+    async with triggered(address, style.handler(latest)) as job:
+        assert 'varies="lines.FIELD"' in (await job.doubt()).error
+        releases.append(deploy(varies=field))
+        await job.accept_new_path()
+        await job.reaches("SUCCEEDED")
+        assert refunds == [7]
+        await job.client.trigger_job(job.name)
+        await wait_for_successes(job, 2)
+        assert refunds == [7, 7]
+        releases.append(deploy((20, 50), varies=field))
+        await job.client.trigger_job(job.name)
+        (doubt,) = await wait_for_doubts(job)
+        assert "another value of lines," in doubt.error
+    assert refunds == [7, 7, 7]
+
+
+def test_hold_shows_a_mistyped_field_beside_the_right_one(style):
+    def play_with(varies):
+        refund = style.effect(lambda number, order: None, name="refund", key="number", varies=varies)
+
+        async def handler(run):
+            await refund(7, {"usd": 20, "timestamp": run.attempt})
+            fail_first(run)
+
+        return play(style, handler)
+
+    assert 'varies=["order.tiemstamp", "order.timestamp"]' in play_with("order.tiemstamp").error
+    assert play_with(["order.tiemstamp", "order.timestamp"]).state == "succeeded"

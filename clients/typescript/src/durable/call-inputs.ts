@@ -51,6 +51,10 @@ export class CallInputs {
     return this.#inputs.hasBlobs;
   }
 
+  hasFields(name: string): boolean {
+    return this.#inputs.hasFields(name);
+  }
+
   async readBlobs(): Promise<void> {
     this.#inputs = await this.#inputs.withBlobs();
     this.#write();

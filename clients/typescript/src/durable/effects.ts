@@ -232,7 +232,7 @@ class Effect<T> {
   /** Holds the occurrence if the record, or the `changes` beside its result, are those of a call with other inputs. */
   async #compareInputs(record: Record | undefined, changes = ""): Promise<void> {
     const other = this.journaled.omitted.listOtherInputs(changes, record?.placement);
-    if (other.length) await checkInputs(this.state, this.#effect, other, { varies: this.call.inputs?.varies });
+    if (other.length) await checkInputs(this.state, this.#effect, other, { inputs: this.call.inputs });
   }
 
   /**

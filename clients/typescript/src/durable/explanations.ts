@@ -9,22 +9,30 @@ const AFTER_REQUEST = "a recorded model request has changed or was not made";
 export const AFTER_RETRY = "a call whose error the handler had caught was tried again";
 const KEEP_PATH =
   "Make the work list a step, and likewise any condition, race or value that decides which effects are called";
-const WHICH_FIELD =
-  'Nothing inside a name is compared, so if only a field of it may differ, name that: "orders.loadedAt"';
+const WHICH_FIELD = ". FIELD is the one that may differ. Without it, no other field is compared either";
 export const REPEATED_TOOL =
   "If a model may call this tool twice, pass the tool call's ID to an effect without a key, or leave the tool unwrapped and use the adapter's oneWrite: docs/guide/agent-loops.md#a-tool-that-is-called-twice";
+
+/** What advice needs to know about the inputs of a call or a loop. */
+export interface AdvisedInputs {
+  readonly varies: readonly string[];
+  hasFields(name: string): boolean;
+}
 
 export function explainOtherInputs(
   facts: Facts,
   call: Named,
   names: string[],
-  varies?: readonly string[],
+  inputs?: AdvisedInputs,
   owner?: string,
 ): string {
+  // One digest for many fields does not show which of them differs.
+  const paths = names.map((each) => (inputs?.hasFields(each) ? `${each}.FIELD` : each));
+  const whichField = paths.some((each) => !names.includes(each)) ? WHICH_FIELD : "";
   const problem = `${show(call)} has a stored outcome for another value of ${names.join(", ")}`;
   const advice = facts.oversizedRepeat
     ? `Also, ${facts.oversizedRepeat}`
-    : `If that may differ, ${adviseVaries(names, varies, owner)}. ${WHICH_FIELD}`;
+    : `If that may differ, ${adviseVaries(paths, inputs?.varies, owner)}${whichField}`;
   return `${problem}, so that outcome may belong to other work. ${advice}`;
 }
 

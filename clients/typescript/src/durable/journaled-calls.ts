@@ -374,7 +374,7 @@ export class JournaledCall implements OpenCall {
     }
 
     const otherInputs = this.omitted.listOtherInputs(entry.patches);
-    if (otherInputs.length) await checkInputs(state, about, otherInputs, { varies: this.call.inputs?.varies });
+    if (otherInputs.length) await checkInputs(state, about, otherInputs, { inputs: this.call.inputs });
     this.loadChanges(entry.patches, { isError: true });
     this.#claimChildren();
     this.#replaysError = true;

@@ -136,7 +136,7 @@ class Step<T> {
     const canRunAgain = !state.scope.isInLoop;
     this.#whyRepeated = await checkInputs(state, { ...call.description, key }, otherInputs, {
       canRunAgain,
-      varies: call.inputs?.varies,
+      inputs: call.inputs,
     });
     if (!this.#whyRepeated) return false;
     state.facts.noteStepLost(savedMs);

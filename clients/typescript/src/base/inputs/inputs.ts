@@ -8,17 +8,15 @@
  */
 
 import { invalid, wrongValue } from "../arguments.js";
-import { typeName } from "../codec/json.js";
+import { isPlainObject, typeName } from "../codec/json.js";
 import { callId, checkIdentity, shortHash } from "../codec/keys.js";
 import { canBeData } from "./marks.js";
-import { listInside, Part, type Reading, readBlobs, SKIPPED, Unsupported, Walk } from "./walk.js";
+import { FIELD_NAME, listInside, Part, type Reading, readBlobs, SKIPPED, Unsupported, Walk } from "./walk.js";
 
 export const ID_DIGITS = 6;
 export const VALUE_DIGITS = 8;
 /** An object whose fields do not fit is one input. */
 const ITEMS_MAX = 64;
-/** Any other key may be a value, such as an address, which no message may show. */
-const FIELD_NAME = /^[#$A-Za-z_][\w$-]{0,39}$/;
 /** The Python client has another marker, because its digests differ. */
 const MARKER = callId("inputs 2 typescript").slice(0, ID_DIGITS);
 
@@ -146,11 +144,21 @@ export class Inputs {
     });
   }
 
+  /** Returns whether an input has fields, or items with fields. */
+  hasFields(name: string): boolean {
+    const search = (input: Input): boolean => {
+      if (input.name === name) return containsFields(input.part);
+      return (input.path.length === 1 || name.startsWith(`${input.name}.`)) && listFields(input).some(search);
+    };
+    return this.#roots.some(search);
+  }
+
   #read({ names, value, hasBareFields, isOptional }: Root): Part {
     const { varies, failure, advise } = this.options;
     if (names.some((each) => varies.includes(each))) return SKIPPED;
-    const inside = [...names.flatMap((each) => listInside(varies, each)), ...(hasBareFields ? varies : [])];
     try {
+      const bare = hasBareFields ? varies.filter((each) => !isLackedByCollection(value, each)) : [];
+      const inside = [...names.flatMap((each) => listInside(varies, each)), ...bare];
       // The name of a tool's function says nothing about the work.
       return this.#walk.read(value, inside, isOptional && typeof value === "function" ? value.name : "");
     } catch (error) {
@@ -204,6 +212,13 @@ function listFields({ path, name, part, root }: Input): Input[] {
   return fields.map(([field, each]) => ({ path: [...path, field], name: prefix + field, part: each, root }));
 }
 
+/** A name without a prefix may be that of another parameter, so it must not reach the items of a collection. */
+function isLackedByCollection(value: unknown, path: string): boolean {
+  const keys = isPlainObject(value) ? Reflect.ownKeys(value).map(String) : [];
+  return !keys.every((each) => FIELD_NAME.test(each)) && !keys.some((each) => `${path}.`.startsWith(`${each}.`));
+}
+
+const containsFields = ({ content }: Part): boolean => Boolean(content.fields ?? content.items?.some(containsFields));
 const counts = ({ part, root }: Input): boolean => part !== SKIPPED && root.value !== undefined;
 const digestPath = (path: readonly unknown[]): string => callId(JSON.stringify(path)).slice(0, ID_DIGITS);
 const writeItem = ({ path, part }: Input): string => digestPath(path) + shortHash(part.text).slice(0, VALUE_DIGITS);

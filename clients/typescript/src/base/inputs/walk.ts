@@ -5,6 +5,7 @@
  *   * Standard values, collections, plain objects and the classes that are marked `data` are copied.
  *   * A function counts by the variables that it has captured, and by its name unless it is a method.
  *   * A resource, and whatever varies, is left out of an object, and is null in a list.
+ *   * The items of a collection have its name, so "lines.at" names a field of every line.
  *   * In an instance, null equals an absent field. In a plain object, only undefined does.
  *   * Any other value is `Unsupported`.
  */
@@ -19,6 +20,8 @@ import { canBeData, findMark, hasHiddenState } from "./marks.js";
 
 /** A longer text is replaced with its hash, so that an object which many others share is written only once. */
 const TEXT_LENGTH_MAX = 200;
+/** Any other key may be a value, such as an address, which no message may show. */
+export const FIELD_NAME = /^[#$A-Za-z_][\w$-]{0,39}$/;
 
 /** The content of a blob cannot be read at once. */
 export const blobDigests = new WeakMap<Blob, string>();
@@ -101,7 +104,7 @@ export class Walk {
     const plain = isPlainObject(value) ? value : flattenQueryResult(value);
     if (plain) return this.#readFields(value, "", listFields(plain), varies);
 
-    const standard = this.#readStandard(value);
+    const standard = this.#readStandard(value, varies);
     const prototype = Object.getPrototypeOf(value);
     if (standard && !isExtended(value)) return standard;
     if (!standard && (mark !== "data" || !canBeData(prototype))) return this.#reject(value);
@@ -113,10 +116,10 @@ export class Walk {
     return this.#readFields(value, typeName(value).replace(/^_/, ""), mergeFields(fields, all), varies);
   }
 
-  #readStandard(value: object): Part | undefined {
-    if (Array.isArray(value)) return this.#readItems(value, "", value);
-    if (types.isSet(value)) return this.#readItems(value, "Set", value, { isSorted: true });
-    if (types.isMap(value)) return this.#readItems(value, "Map", value, { isSorted: true });
+  #readStandard(value: object, varies: readonly string[]): Part | undefined {
+    if (Array.isArray(value)) return this.#readItems(value, "", value, { varies });
+    if (types.isSet(value)) return this.#readItems(value, "Set", value, { varies, isSorted: true });
+    if (types.isMap(value)) return this.#readItems(value, "Map", value, { varies, isSorted: true });
     if (types.isDate(value)) return new Part(`Date(${value.getTime()})`, value.toJSON());
     if (types.isBoxedPrimitive(value)) return this.read(value.valueOf());
     if (types.isNativeError(value)) return this.#readItems(value, "Error", [value.name, value.message]);
@@ -136,9 +139,14 @@ export class Walk {
     return this.#readItems(value, tag, [Reflect.get(value, "name"), value.type, value.size, blobDigests.get(value)]);
   }
 
-  #readItems(value: object, tag: string, content: Iterable<unknown>, { isSorted = false } = {}): Part {
+  #readItems(
+    value: object,
+    tag: string,
+    content: Iterable<unknown>,
+    { isSorted = false, varies = [] as readonly string[] } = {},
+  ): Part {
     this.route.push(undefined);
-    const items = Array.from(content, (each) => this.read(each));
+    const items = Array.from(content, (each) => this.read(each, varies));
     this.route.pop();
     const texts = items.map((each) => each.text);
     return new Part(`${tag}[${(isSorted ? texts.sort() : texts).join()}]`, value, { tag, items });
@@ -157,7 +165,8 @@ export class Walk {
     for (const [name, value] of entries) {
       if (value === undefined || (value === null && !keepsNull) || varies.includes(name)) continue;
       this.route.push(name);
-      const part = this.read(value, listInside(varies, name), name);
+      const isItem = !tag && !FIELD_NAME.test(name);
+      const part = this.read(value, [...listInside(varies, name), ...(isItem ? varies : [])], name);
       this.route.pop();
       if (part === SKIPPED) skipped.push(name);
       else fields.set(name, part);

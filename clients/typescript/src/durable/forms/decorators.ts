@@ -49,7 +49,8 @@ export interface KeyOptions<A extends unknown[] = never, This = unknown> {
   /**
    * A stored outcome answers only a call with the same inputs: the arguments, `this` and the captured variables. This
    * names those that may differ: a property of the first argument (`"text"`), a parameter, a variable, a position from
-   * `"0"`, or a field (`"this.worker"`, `"order.status"`). A minifier renames parameters, so use positions there.
+   * `"0"`, or a field (`"this.worker"`, `"order.status"`, or `"lines.loadedAt"` for that of every item). A minifier
+   * renames parameters, so use positions there.
    */
   varies?: string | readonly string[];
 }

@@ -56,6 +56,10 @@ export class LoopInputs {
     this.#inputs = new Inputs(this.#listRoots(hasContext), this.options);
   }
 
+  hasFields(name: string): boolean {
+    return this.#inputs.hasFields(name);
+  }
+
   async readBlobs(): Promise<void> {
     if (this.#inputs.hasBlobs) this.#inputs = await this.#inputs.withBlobs();
   }

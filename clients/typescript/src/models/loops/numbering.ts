@@ -120,7 +120,7 @@ export class Numbering {
       facts.replacedLoops.set(input.token, { ...loop, other: listOther(this.#seats[input.replaces]) });
     }
     if (inputs && !recorded && !facts.newLoop?.other.length) facts.newLoop = loop;
-    if (recorded && !this.#isConfirmed(seat)) await this.#holdForInputs(seat, listOther(seat), loop.varies);
+    if (recorded && !this.#isConfirmed(seat)) await this.#holdForInputs(seat, listOther(seat), inputs);
     const hasOtherDates = input && input.dates !== digests.dates;
     const hasOtherInput = ownPrompt !== seat.prompt && !hasSameInput(seat, digests);
     if (hasOtherDates || hasOtherInput) {
@@ -143,9 +143,9 @@ export class Numbering {
     return (fitsTimes && !inputs?.isOtherWork(seat.input, seat.afterFailure)) || this.#isConfirmed(seat);
   }
 
-  async #holdForInputs(seat: Seat, other: string[], varies: readonly string[]): Promise<void> {
+  async #holdForInputs(seat: Seat, other: string[], inputs: Work["inputs"]): Promise<void> {
     const about = { key: runKey(this.state.context.message, `loop-${seat.key}`), name: this.agent, detail: "loop" };
-    await checkInputs(this.state, about, other, { varies, owner: "adapter" }).catch((error) => {
+    await checkInputs(this.state, about, other, { inputs, owner: "adapter" }).catch((error) => {
       seat.isTaken = false; // Otherwise another try of the loop would record a new one.
       throw error;
     });
