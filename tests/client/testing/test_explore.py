@@ -12,7 +12,6 @@ from contextlib import suppress
 from typing import Any
 from unittest.mock import Mock, create_autospec
 
-import anyio
 import pytest
 import tenure
 from tenure._jobs.active_run import has_active_runs
@@ -204,33 +203,6 @@ async def test_explore_works_in_event_loop_with_sync_tool(outbox: list[Any]) -> 
         await run.checkpoint("done")
 
     explore(lambda run: handler(run, run.json()), effects={"email": outbox}, payload=[*CUSTOMERS, "ann"]).assert_ok()
-
-
-@pytest.mark.gate
-@pytest.mark.parametrize("customers", [CUSTOMERS[:1], CUSTOMERS[:2]])
-def test_anyio_threads_are_explored_like_an_executor(outbox: list[Any], customers: list[str]) -> None:
-    def play(to_thread: Callable[..., Any]) -> str:
-        async def deliver(to: str) -> None:
-            await to_thread(lambda: outbox.append(to))
-
-        async def handler(run: tenure.Run) -> None:
-            await asyncio.gather(*map(email(deliver), customers))
-
-        result = explore(handler, effects={"email": outbox})
-        result.assert_ok()
-        return str(result)
-
-    assert play(anyio.to_thread.run_sync) == play(asyncio.to_thread)
-
-
-def test_anyio_thread_can_call_back_into_the_loop(outbox: list[Any]) -> None:
-    async def draft() -> str:
-        return "hello"
-
-    async def handler(run: tenure.Run) -> None:
-        outbox.append(await anyio.to_thread.run_sync(anyio.from_thread.run, draft))
-
-    explore(handler, effects={"email": outbox}, may_repeat=["email"], faults=["crash"]).assert_ok()
 
 
 @pytest.mark.gate

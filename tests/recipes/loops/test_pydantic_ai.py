@@ -236,19 +236,14 @@ async def test_tools_of_one_turn_run_together():
 
 
 @pytest.mark.parametrize("is_durable", [False, True])
-@pytest.mark.parametrize("is_async", [False, True])
-def test_explore_finds_duplicates_only_without_the_adapter(is_durable, is_async):
+def test_explore_finds_duplicates_only_without_the_adapter(is_durable):
     refunds = []
 
-    def refund(order: int) -> None:
+    async def refund(order: int) -> None:
         refunds.append(order)
 
-    async def refund_async(order: int) -> None:
-        refund(order)
-
     adapters = [TenureDurability(one_write=["refund"])] if is_durable else []
-    tool = ai.Tool(refund_async if is_async else refund, name="refund")
-    agent = ai.Agent(TestModel(), tools=[tool], capabilities=adapters)
+    agent = ai.Agent(TestModel(), tools=[refund], capabilities=adapters)
 
     async def handler(run):
         return (await agent.run("hello")).output

@@ -5,13 +5,9 @@ from __future__ import annotations
 import asyncio
 import concurrent.futures
 import contextvars
-import functools
-import importlib
 import selectors
-import threading
 import time
-from collections.abc import Awaitable, Callable, Iterator
-from contextlib import ExitStack, contextmanager, suppress
+from collections.abc import Callable
 from typing import Any
 
 # How long the event loop blocks while a thread runs. A thread that takes longer may be waiting for the loop, so the
@@ -27,7 +23,7 @@ class _SkippingSelector(selectors.DefaultSelector):
     def __init__(self) -> None:
         super().__init__()
         self.now = 0.0
-        self.threads: set[object] = set()  # has one item for each call in a thread that the loop runs beside
+        self.threads: set[concurrent.futures.Future[Any]] = set()
 
     def select(self, timeout: float | None = None) -> list[tuple[selectors.SelectorKey, int]]:
         self.now += ITERATION_S
@@ -81,33 +77,6 @@ class SimulationLoop(asyncio.SelectorEventLoop):
             work = (executor or self._pool).submit(self._work, context, func, args)
         else:  # such as a process pool, whose work cannot be watched
             work = executor.submit(func, *args)
-        return self._block_for(work)
-
-    async def run_in_anyio(self, start: Callable[..., Awaitable[Any]], function: Callable[..., Any], args: Any) -> Any:
-        """Like `run_in_executor`, but the function stays in anyio's thread, from which it can call back."""
-        context = contextvars.copy_context()
-        may_start = threading.Event()
-        ended: concurrent.futures.Future[None] = concurrent.futures.Future()
-
-        def admit() -> None:
-            may_start.set()
-            self._block_for(ended)
-
-        def work() -> Any:
-            self.call_soon_threadsafe(admit)
-            may_start.wait(THREAD_ALONE_S)
-            try:
-                return self._work(context, function, args)
-            finally:
-                ended.set_result(None)
-
-        self._skipping.threads.add(work)
-        try:
-            return await start(work, ())
-        finally:
-            self._skipping.threads.discard(work)
-
-    def _block_for(self, work: concurrent.futures.Future[Any]) -> asyncio.Future[Any]:
         try:
             error = work.exception(THREAD_ALONE_S)
         except TimeoutError:
@@ -138,24 +107,6 @@ class SimulationLoop(asyncio.SelectorEventLoop):
     def close(self) -> None:
         self._pool.shutdown(wait=False)
         super().close()
-
-
-@contextmanager
-def watch_anyio_threads(loop: SimulationLoop) -> Iterator[None]:
-    """Show the loop the calls of ``anyio.to_thread``, which uses no executor. Its clock would skip ahead of them."""
-
-    async def run_sync(function: Callable[..., Any], args: Any, **options: Any) -> Any:
-        start = functools.partial(original, **options)
-        is_simulated = asyncio.get_running_loop() is loop
-        return await (loop.run_in_anyio(start, function, args) if is_simulated else start(function, args))
-
-    with ExitStack() as stack:
-        with suppress(ImportError, AttributeError):  # anyio is missing, or older than 4.0.
-            backend = importlib.import_module("anyio.to_thread").get_async_backend("asyncio")
-            original = backend.run_sync_in_worker_thread
-            stack.callback(setattr, backend, "run_sync_in_worker_thread", vars(backend)["run_sync_in_worker_thread"])
-            backend.run_sync_in_worker_thread = staticmethod(run_sync)
-        yield
 
 
 def _deliver(outcome: asyncio.Future[Any], value: object, error: BaseException | None) -> None:

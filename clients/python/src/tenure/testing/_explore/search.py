@@ -18,7 +18,7 @@ from tenure._api.jobs.options import wall_ms
 from tenure._session.connection.connection import Connection
 from tenure.testing._explore import wall_clock
 from tenure.testing._explore.checker import Checker, Keys, format_story
-from tenure.testing._explore.loop import SimulationLoop, watch_anyio_threads
+from tenure.testing._explore.loop import SimulationLoop
 from tenure.testing._explore.lost_state import LostState, choose_plans, explain
 from tenure.testing._explore.memory import MemoryWatch, Suspect
 from tenure.testing._explore.occurrence import Job, NextOccurrence, Occurrence, Trial
@@ -186,7 +186,7 @@ class _Search:
 
     def run(self, interruptions: int, limit: int, seed: int) -> Exploration:
         """Play the undisturbed runs and then the interrupted ones, and compare them."""
-        with closing(self.loop), watch_anyio_threads(self.loop), self.world.intercept_mocks(), wall_clock.movable():
+        with closing(self.loop), self.world.intercept_mocks(), wall_clock.movable():
             memory = MemoryWatch(self.world)
             with memory.watching():
                 self._add_baselines(1)
