@@ -179,7 +179,10 @@ export async function erasePastReminders(before = new Date(Date.now() - 3 * 86_4
 // End the customer's sessions first, so that no new task appears meanwhile.
 export async function deleteAccount(customer: string) {
   const errors: unknown[] = []; // one held task must not leave the others running
-  for await (const { id } of list(customer)) await erase(customer, id).catch((error) => errors.push(error));
+  for await (const { id } of list(customer)) {
+    const erased = erase(customer, id).catch(ignoreMissing); // an earlier try may have been first
+    await erased.catch((error) => errors.push(error));
+  }
   if (errors.length) throw errors[0];
   await agent.deleteBudget(budget(customer)).catch(ignoreMissing);
 }

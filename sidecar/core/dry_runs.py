@@ -23,7 +23,7 @@ from sidecar.core.jobs.occurrences import Occurrences
 from sidecar.core.jobs.retries import Retries, key_of
 from sidecar.core.kernel.context import Context
 from sidecar.core.kernel.identity import Author
-from sidecar.core.kernel.results import Reason, Rejected, reject
+from sidecar.core.kernel.results import Reason, Rejected, job_not_found, reject
 
 
 def find_rejection(context: Context, command: c.Command, by: Author, earlier: Growth) -> Rejected | None:
@@ -55,7 +55,9 @@ def _check(context: Context, command: c.Command, by: Author, earlier: Growth) ->
         case c.RollbackJob():
             return jobs.find_rollback_target(command)
         case c.DeleteJob() if command.erases:
-            return context.part(Erasure).check((command.tenant, command.name))
+            erasure = context.part(Erasure)
+            key = (command.tenant, command.name)
+            return erasure.check(key) or (job_not_found(command.name) if erasure.is_unknown(key) else None)
         case c.DeleteJob():
             return jobs.check_delete(command, by)
         case c.BackfillJob():

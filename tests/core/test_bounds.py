@@ -139,7 +139,7 @@ def test_command_and_result_tags_are_stable() -> None:
         "LeaseGranted": 20, "LeaseQueued": 21, "LeaseTransferred": 22, "RecordBegun": 30, "RecordCompleted": 31,
         "RecordShared": 32,
         "JobsApplied": 40, "JobRolledBack": 41, "OccurrenceCreated": 42, "Backfilled": 43, "JobDeleted": 44,
-        "PauseOverridden": 45, "StepsDropped": 46, "TriggerRepeated": 47,
+        "PauseOverridden": 45, "StepsDropped": 46, "TriggerRepeated": 47, "JobUnknown": 48,
         "RunClaimed": 50, "RunFailed": 51, "SwitchIsSet": 60, "LimitQueued": 61, "AllowanceExtended": 62,
         "RunCorrected": 64, "ActionDecided": 65, "TokenRevoked": 105,
     }  # fmt: skip

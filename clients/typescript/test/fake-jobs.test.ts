@@ -160,6 +160,7 @@ for (const where of ["fake", "real"]) {
     await agent.deleteJob(job);
     assert.deepEqual([await agent.waitForResult(first), (await agent.getOccurrence(waiting)).state], [1, "cancelled"]);
     await agent.deleteJob(job, { erase: true });
+    await assert.rejects(agent.deleteJob(job, { erase: true }), { name: "NotFound" });
     assert.deepEqual(await all(agent.occurrences(job)), []);
     await assert.rejects(agent.getOccurrence(first), { name: "NotFound" });
     await assert.rejects(agent.waitForResult(first), { name: "ResultNotKept" });

@@ -13,7 +13,7 @@ from sidecar.core.kernel.events import Kind
 from sidecar.core.kernel.identity import CLUSTER_ACTOR
 from sidecar.core.kernel.levels import Feature
 from sidecar.core.kernel.part import Handlers, Part
-from sidecar.core.kernel.results import Done, JobDeleted, Rejected
+from sidecar.core.kernel.results import Done, JobDeleted, JobUnknown, Rejected
 
 
 class Deletions(Part):
@@ -51,7 +51,8 @@ class Deletions(Part):
         key = (command.tenant, command.name)
         if refusal := self._erasure.check(key):
             return refusal
-        result = self._delete_job(command) if key in self._jobs.table else Done(revision=self._context.revision)
+        without_job = JobUnknown if self._erasure.is_unknown(key) else Done
+        result = self._delete_job(command) if key in self._jobs.table else without_job(revision=self._context.revision)
         if not isinstance(result, Rejected):
             self._erasure.start(key)
         return result

@@ -2,6 +2,8 @@
 
 Rules
   * An erasure never hides work: it is rejected while a run or an effect is active, or an outcome is in doubt.
+  * A name of which nothing is known may be misspelled, so its caller gets an error. The erasure still runs, because
+    events and the audit log can quote a job after its history has expired.
   * The command deletes the job and queues its name. Deadlines then remove a bounded number of rows in each slice of
     cluster time (sweeps.py), so the erasure finishes without its caller. Until then, no job can have that name.
   * The leader recalls the job's sealed work (duties/history.py). The erasure waits until it reports that none is left.
@@ -29,6 +31,7 @@ from sidecar.core.jobs.occurrence_rows import key_name, progress_key
 from sidecar.core.jobs.occurrences import Occurrences
 from sidecar.core.jobs.sealing import Sealing
 from sidecar.core.jobs.steps import Steps
+from sidecar.core.jobs.tombstones import Tombstones
 from sidecar.core.kernel.agenda import Rank
 from sidecar.core.kernel.context import Context
 from sidecar.core.kernel.events import RECORD_KINDS, Event, Kind
@@ -85,6 +88,12 @@ class Erasure(Part):
             doubt = f"its effect {record.key} is in doubt" if record else "it has a held occurrence"
             return reject(Reason.JOB_IN_DOUBT, f"job {name} was not erased, because {doubt}; resolve that", job=name)
         return None
+
+    def is_unknown(self, key: Key) -> bool:
+        """Return whether the name has no job, occurrence, record, tombstone or unfinished erasure."""
+        known = (self._context.part(Jobs).table, self._occurrences.by_job, self._occurrences.sealed, self._queue)
+        has_traces = self._records.first_of_job(key, is_open=False) or self._context.part(Tombstones).get(key)
+        return self._context.has(Feature.UNKNOWN_ERASURES) and not has_traces and all(key not in each for each in known)
 
     def start(self, key: Key) -> None:
         if key not in self._queue and (serial := self._context.part(Sealing).last_bundle):

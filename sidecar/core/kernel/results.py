@@ -268,6 +268,10 @@ class TriggerRepeated(OccurrenceCreated, frozen=True, tag=47):
     """The occurrence that an earlier trigger with the same key created."""
 
 
+class JobUnknown(Done, frozen=True, tag=48):
+    """The result of erasing a name of which no job, occurrence, record or tombstone is left."""
+
+
 class Backfilled(_Result, frozen=True, tag=43):
     """The result of a backfill, with one (due time, sequence, reason) entry per due time.
 
@@ -355,6 +359,7 @@ Result = (
     | OccurrenceCreated
     | PauseOverridden
     | StepsDropped
+    | JobUnknown
     | TriggerRepeated
     | Backfilled
     | RunClaimed

@@ -2,6 +2,7 @@
 
 import asyncio
 import json
+import math
 from datetime import UTC, datetime, timedelta
 
 import pytest
@@ -387,7 +388,11 @@ async def test_erase_removes_history_requests_and_keys(client, name, sent):
     await client.wait_for_result(first)
     await client.trigger_job(name)
     await asked(client, name)
-    for _ in range(2):
+    with pytest.raises(tenure.NotFound):
+        await client.delete_job(f"{name}x", erase=True)
+    await client.delete_job(name)
+    await client.delete_job(name, erase=True)
+    with pytest.raises(tenure.NotFound):
         await client.delete_job(name, erase=True)
     assert await client.occurrences(name) == await client.list_approvals(f"{name}*") == []
     for call in (client.get_occurrence, client.cancel_occurrence):
@@ -409,3 +414,12 @@ def test_sync_client_edits_cancels_and_erases(address, name):
         client.delete_job(name, erase=True)
         assert client.get_budget(name).left.usd == 1
         client.delete_budget(name)
+
+
+@pytest.mark.parametrize("timeout", ["2h", 601, timedelta(hours=1), math.inf])
+async def test_long_call_timeout_names_run_timeout(client, name, timeout):
+    await client.apply_job(name, timeout="10m", **JOB)
+    for change in (client.apply_job, client.edit_job):
+        with pytest.raises(tenure.InvalidArgument, match="run_timeout"):
+            await change(name, timeout=timeout, priority=1, **JOB)
+    assert (await client.get_job(name)).revision == 1

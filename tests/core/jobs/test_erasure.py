@@ -10,7 +10,7 @@ from sidecar.core.jobs import erasure, sweeps
 from sidecar.core.jobs.runs.commands import Call, CallState, HolderCommand, Notice
 from sidecar.core.jobs.specification import ApprovalCondition, ApprovalPolicy, Decision, Overlap
 from sidecar.core.kernel.identity import Author, Role
-from sidecar.core.kernel.results import Reason, Rejected
+from sidecar.core.kernel.results import Done, JobUnknown, Reason, Rejected
 from tests.core.job_world import WHO, World
 from tests.core.restart_walks import Walk
 from tests.core.sealed_node import SealedNode
@@ -326,3 +326,18 @@ def test_random_histories_lose_only_the_erased_job():
             walk.run(7 + seed % 4)
         erased += walk.erased
     assert erased >= 20
+
+
+@pytest.mark.parametrize(("level", "answer"), [(10, Done), (11, JobUnknown)])
+def test_unknown_name_is_reported_but_its_quotes_are_erased(level, answer):
+    world = Marked(level=level, history_age_ms=60_000)
+    world.work()
+    world.approve()
+    world.delete()
+    for _ in range(2):  # first the history expires, and then its key
+        world.wait(100 * 86_400_000)
+    assert marked_tables(world.machine)
+    assert type(world.erase()) is answer
+    assert type(world.erase()) is Done
+    world.finish_erasure()
+    assert not marked_tables(world.machine)

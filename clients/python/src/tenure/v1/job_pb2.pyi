@@ -2419,8 +2419,8 @@ class DeleteJobRequest(_message.Message):
     """
     erase: _builtins.bool
     """If true, the job's content is erased too: its history, steps, calls and effect records, and the arguments in the
-    audit log. The job may already be deleted. The call fails while a run is active or an effect is in doubt. Requires
-    the operator role.
+    audit log. The job may already be deleted, but the call fails with JOB_NOT_FOUND if nothing of it is left. It also
+    fails while a run is active or an effect is in doubt. Requires the operator role.
     """
     def __init__(
         self,

@@ -162,8 +162,8 @@ export class JobSidecar {
 
   deleteJob({ name, erase }: pb.DeleteJobRequest): void {
     checkName(name);
-    if (!erase && !this.#job(name)) throw noSuchJob(name);
     const own = this.#occurrencesOf(name);
+    if (!this.#job(name) && !(erase && own.length)) throw noSuchJob(name);
     if (own.some(isRunning)) {
       if (!erase) throw unsupported("deleting a job while it runs");
       throw new TenureError(`job ${name} has an active run: cancel it first`, { reason: "RUN_ACTIVE" });

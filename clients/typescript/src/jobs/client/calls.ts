@@ -35,6 +35,7 @@ export interface DeleteOptions extends ChangeOptions {
   /**
    * Also removes the history, steps, effect records and trigger keys, even of a deleted job, and blanks audited
    * arguments. It needs the operator role. With the reason RUN_ACTIVE or JOB_IN_DOUBT, nothing has changed.
+   * It rejects with `NotFound` if nothing of the job is left.
    */
   erase?: boolean;
 }

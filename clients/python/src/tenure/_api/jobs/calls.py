@@ -65,6 +65,7 @@ FINISH_TIMEOUT = DefaultTimeout(20)
 TRIGGER_REASON = "triggered by a program"
 RETRY_REASON = "retried by a program"
 DELETE_REASON = "deleted by a program"
+DEFINITION_TIMEOUT_MAX = 600
 CHANGE_REASON = "changed by a program"
 SWITCH_EXPIRY_MAX_MS = 31 * 86_400_000
 # The states of a triggered occurrence that will not run.
@@ -263,12 +264,14 @@ class JobCalls:
 
         With ``expected_revision``, raises JobConflict unless the job has that revision. Pass 0 to require that the job
         does not exist yet. In the agent role, omitting a budget, cap, limit or webhook keeps an operator's value.
+        ``timeout`` limits this call, to at most 10 minutes. ``run_timeout`` limits the job's runs.
 
         A job runs only once if it has an option such as ``after=90``, or a time as its schedule. If that time
         has just passed, the job is due immediately. Such a job is removed automatically after it has finished and its
         history has expired.
         """
         own = job_name(name, self._connection.options.tenant)
+        _check_call_timeout(timeout)
         define = given_options(define)
         with ShortTraceback():
             spec = job_spec(define)
@@ -302,6 +305,7 @@ class JobCalls:
         """
         from tenure._api.jobs.edits import edit_spec  # Most programs never need it.
 
+        _check_call_timeout(timeout)
         deadline = time.monotonic() + self._state.timeout(timeout)
         while True:
             found = await self._fetch_job(name, timeout)
@@ -605,7 +609,7 @@ class JobCalls:
 
         ``erase`` needs the operator role, and also accepts a deleted job. It removes the history, steps, effect records
         and keys, and blanks audited arguments. Spending stays, and so may names, actors and reasons. It raises
-        Definite while a run is active or an effect is in doubt.
+        Definite while a run is active or an effect is in doubt, and NotFound if nothing of the job is left.
         """
         own = job_name(name, self._connection.options.tenant)
         request = job_pb2.DeleteJobRequest(name=own, erase=erase, **self._attribute(actor, reason))
@@ -738,3 +742,10 @@ def current_traceparent() -> str:
     if context is None or not context.is_valid:
         return ""
     return f"00-{context.trace_id:032x}-{context.span_id:016x}-{context.trace_flags:02x}"
+
+
+def _check_call_timeout(timeout: Seconds | None) -> None:
+    """Reject a timeout that is surely meant for the job's runs, which would silently keep theirs."""
+    if timeout is not None and seconds(timeout, "timeout") > DEFINITION_TIMEOUT_MAX:
+        message = f"timeout={timeout!r} limits only this call, and at most to 10 minutes. For the job, pass run_timeout"
+        raise errors.InvalidArgument(message, facts={"field": "timeout"})

@@ -164,10 +164,11 @@ class FakeJobs(FakeRuns):
     async def _call_delete_job(self, request: job_pb2.DeleteJobRequest, context: Any) -> Any:
         check_job_name(request.name)
         check_reason(request)
+        has_traces = request.erase and bool(self._occurrences(request.name))
         if request.erase:
             self._claim(request.tenant, "job", request.name)
             self._erase(request.name)
-        if self.jobs.pop(request.name, None) is None and not request.erase:
+        if self.jobs.pop(request.name, None) is None and not has_traces:
             raise not_found("JOB_NOT_FOUND", f"there is no job {request.name}")
         self._cancel_queued(request.name, "job_deleted")
         for run in [run for run in self.runs.values() if run.job == request.name]:
