@@ -50,9 +50,9 @@ from bench.command import EXIT_FAILED, EXIT_SIGNALLED, at_least, check_cpu_load,
 from bench.jobs import until
 from bench.schedulers import NotMeasured
 from sidecar.core.coordination.record_space import EFFECTS_PART
-from sidecar.core.coordination.tenants import QUOTA_KINDS
 from sidecar.dev.processes import Process
 from sidecar.dev.state_dir import StateDir
+from sidecar.services.tenants import QUOTA_KINDS
 
 QUIET = "quiet"
 NOISY = "noisy"

@@ -15,10 +15,10 @@ from prometheus_client.core import GaugeMetricFamily
 from prometheus_client.metrics_core import Metric
 from prometheus_client.registry import Collector
 
-from sidecar.core.coordination.election_index import pick_examples
 from sidecar.core.coordination.elections import Election, ElectionProblem
 from sidecar.core.kernel.ordering import Key
 from sidecar.core.machine import Machine
+from sidecar.services.overview.elections import pick_examples
 
 LABELS = ("tenant", "election", "owner", "problem")
 PROBLEMS: dict[ElectionProblem, str] = {

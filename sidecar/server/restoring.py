@@ -20,7 +20,6 @@ from sidecar.consensus.snapshots import FORMAT, Header, read_backup
 from sidecar.core.commands import Limits, Request, SetLevel
 from sidecar.core.coordination.elections import ELECTIONS
 from sidecar.core.coordination.leases import LEASES, WAITERS
-from sidecar.core.coordination.ledger import find_moment
 from sidecar.core.coordination.records import RECORDS
 from sidecar.core.coordination.requests import UNARY
 from sidecar.core.coordination.restored import Restored
@@ -29,6 +28,7 @@ from sidecar.core.jobs.occurrence_table import OCCURRENCES
 from sidecar.core.kernel.levels import LEVEL, RELEASES
 from sidecar.core.kernel.snapshot import SnapshotError, Stored, Table
 from sidecar.core.machine import Machine
+from sidecar.core.moments import find_moment
 from sidecar.duties.vitals import memory_bytes
 from sidecar.proposer import MalformedBatch
 from sidecar.proposer.proposer import Captured, decode_snapshot

@@ -8,7 +8,15 @@ from functools import partial
 from tenure.v1 import lease_pb2, tenant_pb2
 
 from sidecar.core import commands
-from sidecar.core.coordination.tenants import EVENTS, NOTIFICATIONS_KIND, QUOTA_KINDS
+from sidecar.core.coordination.tenants import (
+    EVENTS,
+    KINDS,
+    NOTIFICATIONS_KIND,
+    OBSERVERS,
+    REQUESTS,
+    SEALED_KINDS,
+    WATCHES,
+)
 from sidecar.core.extensions.access.audit import ALL_PARTITIONS_MAX, Section, capacity_of
 from sidecar.core.jobs.specification import WebhookTargets
 from sidecar.services.calls import fields as check
@@ -20,6 +28,15 @@ from sidecar.services.translate import webhooks
 from sidecar.text.redacted import hide_url
 
 QUOTA_MAX = 2**53
+# Every kind for which a tenant can have a quota.
+QUOTA_KINDS = (
+    *(kind for kind in KINDS if kind not in SEALED_KINDS),
+    REQUESTS,
+    WATCHES,
+    OBSERVERS,
+    EVENTS,
+    NOTIFICATIONS_KIND,
+)
 
 
 class Tenants(MachineResource):

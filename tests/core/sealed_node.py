@@ -4,8 +4,8 @@ from types import SimpleNamespace
 
 from sidecar.consensus.sealed.scrub import walk_index
 from sidecar.core import commands as c
-from sidecar.core.coordination.ledger import find_moment
 from sidecar.core.kernel.sealed_view import View
+from sidecar.core.moments import find_moment
 from sidecar.duties.history import HistoryDuty
 from tests.core.derived import restored
 

@@ -15,8 +15,8 @@ from sidecar.consensus.ports import StoreError, StoreIdentity
 from sidecar.consensus.sealed.database import SqliteDatabases
 from sidecar.consensus.sealed.scrub import walk_index, walk_rows
 from sidecar.consensus.snapshots import FileSnapshotStore
-from sidecar.core.coordination.ledger import find_moment
 from sidecar.core.machine import Machine
+from sidecar.core.moments import find_moment
 from sidecar.proposer.proposer import decode_snapshot
 from tests.sealed.power import Disk, read_files, write_files
 

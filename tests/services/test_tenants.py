@@ -11,8 +11,9 @@ import pytest
 from tenure.v1 import job_pb2, lease_pb2, limit_pb2, session_pb2, tenant_pb2
 
 from sidecar.core.commands import Limits
-from sidecar.core.coordination.tenants import QUOTA_KINDS, REQUESTS
+from sidecar.core.coordination.tenants import REQUESTS
 from sidecar.core.kernel.levels import LEVEL
+from sidecar.services.tenants import QUOTA_KINDS
 from tests.services.api import DEADLINE_S, Code, agent, refused
 from tests.services.cluster import Cluster, running_cluster
 from tests.services.work import apply, definition

@@ -7,10 +7,11 @@ from chaos.sim.world.world import Host
 from sidecar.consensus.members import split_roster
 from sidecar.consensus.node import Node
 from sidecar.consensus.ports import SnapshotMeta
-from sidecar.core.coordination.ledger import LINES, SERIAL, UNWRITTEN, find_moment
+from sidecar.core.coordination.ledger import LINES, SERIAL, UNWRITTEN
 from sidecar.core.kernel.context import STAMP
 from sidecar.core.kernel.snapshot import Saved, Stored
 from sidecar.core.machine import Machine
+from sidecar.core.moments import find_moment
 from sidecar.proposer.proposer import decode_snapshot
 from sidecar.sealed_rows import Moment, Row, Totals, count_into, count_rows
 

@@ -5,16 +5,14 @@ A family (families.py) of at least ``FAMILY_MIN`` elections is *large*, and is r
 
 from __future__ import annotations
 
-import heapq
 from collections import Counter
 from collections.abc import Iterator
-from itertools import islice
 
 from sidecar.core.coordination.commands import TermEnd
 from sidecar.core.coordination.elections import Election, ElectionListener, ElectionProblem, Elections
 from sidecar.core.coordination.families import FAMILY_MIN, Family, add_count, family_of
 from sidecar.core.kernel.context import Context
-from sidecar.core.kernel.ordering import Key, Sorted, SortedKeys, round_robin, unindex
+from sidecar.core.kernel.ordering import Key, Sorted, SortedKeys, unindex
 
 TURNED_AWAY_MAX = 1_000  # per tenant
 
@@ -130,13 +128,6 @@ def group_of(key: Key) -> Key:
     """Return the tenant and the family's pattern, such as ``connector:*``, or ``key`` if it has no family."""
     family = family_of(key)
     return (key[0], f"{family[1]}:*") if family else key
-
-
-def pick_examples(troubles: Troubles, limit: int) -> list[Election]:
-    """Return some rows of each kind, the most urgent first. Thousands of departed customers then hide no stall."""
-    kinds = sorted(troubles, key=lambda kind: (kind[1], kind[0]), reverse=True)
-    firsts = (map(troubles[kind].__getitem__, heapq.nsmallest(limit, troubles[kind])) for kind in kinds)
-    return list(islice(round_robin(firsts), limit))
 
 
 def _find_stall_end(row: Election) -> int | None:

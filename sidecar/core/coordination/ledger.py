@@ -17,12 +17,12 @@ from msgspec.structs import astuple
 
 from sidecar.core.coordination.tenants import Tenants
 from sidecar.core.kernel.agenda import Rank
-from sidecar.core.kernel.context import STAMP, Context
+from sidecar.core.kernel.context import Context
 from sidecar.core.kernel.levels import Feature
 from sidecar.core.kernel.part import Part
 from sidecar.core.kernel.sealed import Change, SealedRows
 from sidecar.core.kernel.snapshot import Saved, Table, Value
-from sidecar.sealed_rows import FOREVER_MS, Moment, Row, Totals, add_to, checksum_of
+from sidecar.sealed_rows import FOREVER_MS, Row, checksum_of
 
 if TYPE_CHECKING:
     from sidecar.core.kernel.sealed_view import View
@@ -50,19 +50,6 @@ SERIAL = Value(24, int, 0, since=Feature.SEALED_ROWS)
 def round_up(expires_ms: int, retention_ms: int) -> int:
     step_ms = 1 << max(10, retention_ms.bit_length() - 7)
     return -(-expires_ms // step_ms) * step_ms
-
-
-def find_moment(saved: Saved) -> Moment:
-    """Return what a captured state needs from the database."""
-    now_ms = saved[STAMP].cluster_ms
-    totals: Totals = {}
-    for line in saved[LINES]:
-        add_to(totals, line.until_ms, line.rows, line.checksums)
-    for change in reversed(saved[UNWRITTEN]):
-        if change.row.until_ms > now_ms:
-            sign = 1 if change.row.removes else -1
-            add_to(totals, change.row.until_ms, sign, sign * change.checksum)
-    return Moment(saved[SERIAL] - len(saved[UNWRITTEN]), now_ms, totals)
 
 
 class Ledger(Part):

@@ -72,15 +72,6 @@ OBSERVERS = "observers"
 EVENTS = "events"
 # The quota on a tenant's pending notifications. A new one beyond it evicts the tenant's oldest (webhooks.py).
 NOTIFICATIONS_KIND = "notifications"
-# Every kind for which a tenant can have a quota.
-QUOTA_KINDS = (
-    *(kind for kind in KINDS if kind not in SEALED_KINDS),
-    REQUESTS,
-    WATCHES,
-    OBSERVERS,
-    EVENTS,
-    NOTIFICATIONS_KIND,
-)
 
 
 def fits_reserve(limit: int, total: int, used: int) -> bool:

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import heapq
 from collections.abc import Iterable, Iterator, Sequence
-from itertools import chain
+from itertools import chain, islice
 
-from sidecar.core.coordination.election_index import Troubles, pick_examples
-from sidecar.core.kernel.ordering import Key
+from sidecar.core.coordination.election_index import Troubles
+from sidecar.core.coordination.elections import Election
+from sidecar.core.kernel.ordering import Key, round_robin
 from sidecar.core.machine import Machine
 
 EXAMPLES_MAX = 5
@@ -30,3 +32,10 @@ def walk_notable(machine: Machine, tenants: Sequence[str]) -> Iterator[Key]:
         if (label := (key[0], index.label(key))) not in seen:
             seen.add(label)
             yield key
+
+
+def pick_examples(troubles: Troubles, limit: int) -> list[Election]:
+    """Return some rows of each kind, the most urgent first. Thousands of departed customers then hide no stall."""
+    kinds = sorted(troubles, key=lambda kind: (kind[1], kind[0]), reverse=True)
+    firsts = (map(troubles[kind].__getitem__, heapq.nsmallest(limit, troubles[kind])) for kind in kinds)
+    return list(islice(round_robin(firsts), limit))

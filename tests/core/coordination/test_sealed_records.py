@@ -10,12 +10,12 @@ from sidecar.consensus.sealed.database import SqliteDatabases
 from sidecar.consensus.sealed.scrub import walk_index
 from sidecar.core import commands as c
 from sidecar.core.coordination import records
-from sidecar.core.coordination.ledger import find_moment
 from sidecar.core.coordination.record_rows import RecordState
 from sidecar.core.kernel import sealed
 from sidecar.core.kernel.levels import RELEASES
 from sidecar.core.kernel.results import BeginOutcome, Reason
 from sidecar.core.machine import Machine
+from sidecar.core.moments import find_moment
 from sidecar.sealed_rows import Found
 from tests.core.coordination.test_lasting_keys import Keys
 from tests.core.derived import restored

@@ -9,13 +9,13 @@ import pytest
 import sidecar.core
 from sidecar.config.settings import Settings
 from sidecar.core import commands as c
-from sidecar.core.coordination.tenants import QUOTA_KINDS
 from sidecar.core.kernel.context import reject_at_capacity
 from sidecar.core.kernel.levels import LEVEL
 from sidecar.core.kernel.results import Reason
 from sidecar.proposer import proposer
 from sidecar.services.calls import errors, fields
 from sidecar.services.calls.stream_quotas import StreamQuota, StreamsFullError
+from sidecar.services.tenants import QUOTA_KINDS
 from tests.core.job_world import WHO, World
 
 
