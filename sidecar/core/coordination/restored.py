@@ -18,8 +18,8 @@ Rules
   * A retry can state instead that the occurrence did nothing since the backup. That is rejected if it was due before an
     earlier restore, because the effects that were lost then are missing from all later backups too.
   * The next restore withdraws both statements.
-  * All sessions end. If there are jobs, the fleet is paused until an operator resumes it. If the fleet was killed, the
-    kill stays active instead, and no longer expires.
+  * All sessions end. The fleet is paused until an operator resumes it. If the fleet was killed, the kill stays active
+    instead, and no longer expires. A switch that replaces either one does not end the review (``awaits_review``).
 """
 
 from __future__ import annotations

@@ -94,6 +94,8 @@ class Switch(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
     end_identity: Annotated[str, Since(Feature.AUTHORS)] = ""  # authenticated, unlike ``end_actor``
     # ``job`` names a lease, because no job had that name when the switch was set.
     of_lease: Annotated[bool, Since(Feature.LEASE_SWITCHES)] = False
+    # A restore has set or kept this switch, or the one that it has replaced.
+    of_restore: Annotated[bool, Since(Feature.RESTORE_REVIEW)] = False
 
     def describe_setter(self, level: int) -> str:
         """Name the switch's author in a rejection."""
@@ -213,6 +215,7 @@ class Switches(Part):
             identity=context.by.identity if context.by else "",
             role=context.by.sets_as if context.by else Role.NOBODY,
             of_lease=of_lease,
+            of_restore=before is not None and before.of_restore,
         )
         self.table[row.switch] = row
         self._numbers.append(_number(row.switch))
@@ -279,6 +282,15 @@ class Switches(Part):
             # A drain lets retries run, and the weaker pause could not replace it.
             self._end(row, "replaced")
         return True
+
+    def require_review(self) -> None:
+        if row := self.of_scope(*FLEET):
+            self.table[row.switch] = replace(row, of_restore=self._context.has(Feature.RESTORE_REVIEW))
+
+    def awaits_review(self, tenant: str) -> Switch | None:
+        """Return the active switch of a restore, which covers every tenant until an operator resumes the fleet."""
+        row = self.of_scope(*FLEET)
+        return row if row is not None and row.of_restore else None
 
     def find_changeable(self, tenant: str, switch: str, by: Author | None) -> Switch | Rejected:
         """Return the switch if it is active and ``by`` may change or clear it, or else a rejection."""

@@ -361,9 +361,11 @@ class Coordinator(CoordinatorReads):
             self._restoration.wall_ms = wall_ms
             self._restoration.cluster_ms = self._context.now_ms
 
-        # Jobs and rewound checkpoints can both repeat work that the old cluster did after the backup.
-        if self._wiring.has_jobs() or any(row.checkpoint for row in self.elections()):
+        # Lost keys, jobs and rewound checkpoints can all repeat work that the old cluster did after the backup.
+        needs_review = self._context.has(Feature.RESTORE_REVIEW) or self._wiring.has_jobs()
+        if needs_review or any(row.checkpoint for row in self.elections()):
             self._pause_restored_fleet(mark)
+            self._switches.require_review()
 
     def _skip_old_counters(self, mark: Restored, wall_ms: int) -> None:
         """Move the counters past every value that the old cluster may have issued after the backup."""
