@@ -22,6 +22,7 @@ from chaos.sim.actors.members import MemberOperator
 from chaos.sim.actors.operators import JobPopulation
 from chaos.sim.actors.pollers import Poller
 from chaos.sim.actors.retriers import Retrier
+from chaos.sim.actors.reviewer import Reviewer
 from chaos.sim.actors.workload import RegisterClient
 from chaos.sim.checkers.directories import can_heal, list_left_out
 from chaos.sim.checkers.jobs import JobChecker
@@ -300,6 +301,8 @@ class Simulation:
     def _populate_with_agents(self) -> None:
         assert self.checker is not None
         self.world.documents = {}
+        if self.shape.recovery == "restore":
+            Reviewer(self.world, self.checker, "reviewer").start()
         if self.shape.key_users:
             from chaos.sim.actors.key_readers import KeyReader
 

@@ -117,6 +117,15 @@ groups:
           page: "http://127.0.0.1:8322/#/{{ with $labels.job_name }}job/{{ $labels.tenant }}/{{ . }}{{ end }}"
           runbook_url: "http://127.0.0.1:8322/#/runbook/TenureJobHeld"
 
+      - alert: TenureKeysInDoubt
+        expr: max by (cluster, namespace, job, tenant) (tenure_keys_in_doubt unless on (cluster, namespace, job, instance) tenure:node_behind) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "tenant {{ $labels.tenant }} has keys in doubt outside jobs"
+          next: "tenure dedup ls --state unknown --tenant {{ $labels.tenant }}"
+          page: "http://127.0.0.1:8322/#/"
+          runbook_url: "http://127.0.0.1:8322/#/runbook/TenureKeysInDoubt"
+
       # The objective: 99 of 100 due times that were not skipped on purpose succeed.
       - record: tenure:due_times_kept:ratio1d
         expr: >-

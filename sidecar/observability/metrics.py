@@ -118,6 +118,7 @@ class Metrics:
             "sealed_read_seconds", "duration of reads of sealed rows", FAST_SECONDS
         )
         self.keys_rejected = self._gauge("new_keys_rejected", "1 while a full limit of the cluster rejects new keys")
+        self.keys_in_doubt = self._gauge("keys_in_doubt", "keys outside jobs whose outcome is unknown", "tenant")
         self.counts["requests"] = self._gauge("stored_requests", "requests whose results are kept for retries")
         self.limits_used = self._gauge("limit_used_ratio", "fraction of a cluster limit that cannot give way", "limit")
         self.quotas_used = self._gauge(

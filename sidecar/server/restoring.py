@@ -147,7 +147,7 @@ def mark_older_restore(store: LogStore, snapshots: SnapshotStore) -> None:
 
 def describe_review(machine: Machine) -> str:
     """Return what to do before the fleet is resumed, for the reason of its pause."""
-    review = "review 'tenure job held', then resume"
+    review = "new keys are rejected; review 'tenure job held', then resume"
     if all(row.checkpoint is None for row in machine.elections()):
         return review
     # Every tenant reads this, so it names no election. The status shows only its start.

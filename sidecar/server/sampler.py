@@ -362,6 +362,8 @@ class Sampler:
         counts = machine.counts()
         for key, gauge in metrics.counts.items():
             gauge.set(counts[key])
+        for tenant in self._runtime.settings.tenants:
+            metrics.keys_in_doubt.labels(tenant).set(machine.key_alerts.count(tenant))
         self._refresh_limits()
         metrics.revision.set(machine.revision)
         metrics.cluster_time.set(proposer.cluster_now_ms() / 1000)

@@ -5,6 +5,7 @@ import unicodedata
 
 import grpc
 import pytest
+import tenure
 from tenure.v1 import dedup_pb2
 
 from tests.end_to_end.operating import PATIENT, command
@@ -172,3 +173,31 @@ async def test_forgotten_and_failed_keys_read_as_before(tmp_path):
         await take_snapshot(node)
         await eventually(lambda: result_of(KEYS[0]) not in database_of(node).read_bytes(), WAIT_S)
         await keys.store(KEYS[:1])
+
+
+async def test_restored_cluster_rejects_new_keys_until_it_is_resumed(tmp_path):
+    charged = []
+
+    def charge(client, order):
+        return client.idempotent(key=str, payload=str)(lambda order: charged.append(order) or f"receipt {order}")(order)
+
+    node = one(tmp_path)
+    async with started([node]), tenure.connect(node.address) as client:
+        await charge(client, 1)
+        await command("backup", "save", tmp_path / "backup", "--address", node.address)
+        await charge(client, 2)
+
+    (tmp_path / "new").mkdir()
+    node = one(tmp_path / "new", cluster_id="new")
+    await command("backup", "restore", tmp_path / "backup", **node.settings)
+    async with started([node]), tenure.connect(node.address) as client:
+        assert await charge(client, 1) == "receipt 1"
+        with pytest.raises(tenure.SwitchedOff, match="restored from a backup") as rejected:
+            await charge(client, 2)
+        assert rejected.value.retry_delay > 0
+        fleet = ("--fleet", "--reason", "test", "--address", node.address)
+        assert "keys are rejected" in " ".join((await command("status", "--address", node.address)).split())
+        await command("resume", "--id", "restore", *fleet)
+        await command("pause", *fleet)
+        assert await charge(client, 3) == "receipt 3"
+    assert charged == [1, 2, 3]

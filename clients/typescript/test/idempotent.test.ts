@@ -377,3 +377,64 @@ describe("a key of a run", { concurrency: 4 }, () => {
     assert.deepEqual([held, attempt, job.accepted], [true, 2, ["ann"]]);
   });
 });
+
+for (const options of [{}, { oneWrite: true }, { onOwnerLoss: "retry" }] as Options[]) {
+  test(`a route's own error status is returned, and is no success with ${JSON.stringify(options)}`, async (t) => {
+    const route = newAgent(t).idempotent((status: number) => Response.json({}, { status }), {
+      ...options,
+      key: (status) => `${t.name}/${status}`,
+      payload: () => "",
+    });
+    for (const status of [400, 429, 500, 503]) {
+      const first = await route(status);
+      assert.equal(first.status, status);
+      if (!options.onOwnerLoss) await assert.rejects(route(status), RecordUnknown);
+    }
+  });
+}
+
+test("a route that may repeat runs again after its error status", async (t) => {
+  const route = newAgent(t).idempotent((status: number) => new Response("a", { status }), {
+    key: () => t.name,
+    payload: () => "",
+    onOwnerLoss: "retry",
+  });
+  const statuses = [];
+  for (const status of [500, 404, 201, 200]) statuses.push((await route(status)).status);
+  assert.deepEqual(statuses, [500, 404, 201, 201]);
+});
+
+test("a duplicate gets the route's status, headers and body", async (t) => {
+  const cookies = [
+    ["set-cookie", "a=1"],
+    ["set-cookie", "b=2"],
+  ];
+  const answers = [
+    () => new Response(new Uint8Array([255, 0]), { status: 201, headers: cookies }),
+    () => Response.json({ chance: Math.random() }),
+    () => new Response(null, { status: 204, headers: cookies }),
+    () => Response.redirect("https://shop.example/thanks", 307),
+  ];
+  const agent = newAgent(t);
+  for (const [at, answer] of answers.entries()) {
+    const route = agent.idempotent(answer, { key: () => `${t.name}/${at}`, payload: () => "" });
+    const read = async (response: Response) => [response.status, [...response.headers], await response.arrayBuffer()];
+    assert.deepEqual(await read(await route()), await read(await route()));
+  }
+});
+
+test("a route's endless stream reaches its first caller, and is not kept", async (t) => {
+  const sources = [
+    { start: (body: ReadableStreamDefaultController) => body.enqueue(new Uint8Array(7)) },
+    { pull: (body: ReadableStreamDefaultController) => body.enqueue(new Uint8Array(65_536)) },
+  ];
+  const agent = newAgent(t);
+  for (const [at, source] of sources.entries()) {
+    const options = { key: () => `${t.name}/${at}`, payload: () => "" };
+    const route = agent.idempotent(() => new Response(new ReadableStream(source)), options);
+    const reader = (await route()).body?.getReader();
+    assert.ok((await reader?.read())?.value.length);
+    await reader?.cancel();
+    await assert.rejects(route(), { name: "ResultNotKept", message: /a stream/ });
+  }
+});

@@ -245,20 +245,22 @@ def describe_restored(machine: Machine) -> list[str]:
     switch = machine.effective_switch("", "")  # the fleet's switch
     counts = machine.counts()
     rewound = sorted(f"{row.tenant}/{row.name}" for row in machine.elections() if row.checkpoint is not None)
-    if switch is None or not (counts["jobs"] or rewound):
-        return []
-
+    assert switch is not None, "a restore stops the fleet"
     tenants = sorted(machine.usage["occurrences"].used)
     held = {tenant: len(machine.held(tenant, counts["occurrences"])) for tenant in tenants}
     is_killed = switch.mode is SwitchMode.KILL
     # The pause of the restore gets its real id only when the cluster starts.
     switch_id = "restore" if switch.mode is SwitchMode.PAUSE else switch.switch
-    resume = ["To let the jobs run again:", f"  tenure resume --fleet --id {switch_id} --reason '...'"]
+    resume = ["To let the work continue:", f"  tenure resume --fleet --id {switch_id} --reason '...'"]
     if is_killed:
         lines = ["The fleet was killed at the time of the backup. It stays killed until you resume the fleet."]
         resume.append("That command also prints how to continue the work that the kill cancelled.")
     else:
-        lines = ["All jobs are paused until you resume the fleet."]
+        lines = ["All jobs and leaders are paused until you resume the fleet."]
+    lines.append(
+        "Until then, idempotent functions reject new keys. After that, they repeat the work of each key that the "
+        "backup lacks: see docs/operate/runbook-sidecars.md#recover-lost-keys"
+    )
     if rewound:
         lines += [
             f"After that, {display.pluralize(len(rewound), 'election')} will continue from the backup's checkpoint, "

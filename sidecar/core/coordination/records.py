@@ -29,6 +29,7 @@ Rules
     expire together, their rows are removed gradually, so that no apply takes long.
   * While the fleet or the tenant is killed, no attempt can begin. Attempts can still fail, and unfenced attempts can
     still complete.
+  * Until a restore has been reviewed, a plain key begins no attempt, because the old cluster may have done its work.
 
 Rules for jobs, which a reader of plain keys can skip. Their code is in jobs/job_records.py and jobs/runs.
   * The record of an occurrence's effect (progress.py) is kept past its retention while the occurrence can continue.
@@ -81,7 +82,7 @@ from sidecar.core.coordination.record_rows import (
 from sidecar.core.coordination.record_space import RecordSpace, is_of_quota
 from sidecar.core.coordination.sealed_records import Listing, Read, SealedRecords, can_seal
 from sidecar.core.coordination.sessions import Sessions
-from sidecar.core.coordination.switches import Switches
+from sidecar.core.coordination.switches import Switches, switched_off
 from sidecar.core.coordination.tenants import RESERVE_PART, Tenants
 from sidecar.core.kernel.agenda import Rank
 from sidecar.core.kernel.context import Context
@@ -264,6 +265,8 @@ class Records(Part):
             return reject_other_payload()
         if record is not None and record.state is not RecordState.RETRYABLE:
             return self.answer_from(record)
+        if not is_effect and (switch := self._switches.awaits_review(command.tenant)):
+            return switched_off(switch, self._context.level)
         is_accepted = command.placement.decorated or (is_effect and self._context.has(Feature.SPACE_WAITS))
         return self._begin_attempt(command, record, earlier_tries, first_key, is_accepted)
 

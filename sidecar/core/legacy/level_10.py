@@ -2,6 +2,7 @@
 
 Features that level 10 lacks
   * EQUAL_NUMBERS: 1 and 1.0 differ in a repeated trigger's payload. That stays so for these keys after the upgrade.
+  * KEY_ALERTS: nobody is notified of keys in doubt outside jobs.
   * LONG_FINGERPRINTS: a record's fingerprint has at most 64 bytes.
   * RESTORE_REVIEW: a restore pauses the fleet only if it has jobs or checkpoints, and that pause is an ordinary one.
   * SALTED_KEYS: the digest that hides a key has no salt, so that nodes of 0.10.0 can resolve it.

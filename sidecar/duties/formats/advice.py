@@ -13,8 +13,10 @@ from sidecar.core.jobs.reasons import ADVICE
 from sidecar.duties.formats.decisions import decision_lines
 from sidecar.duties.formats.escaping import is_plain, label_command
 from sidecar.scheduling import zones
+from sidecar.text import keys
 from sidecar.text.certificates import RENEW_COMMAND
 from sidecar.text.elections import START_OR_RETIRE, list_troubled_command, retire_command
+from sidecar.text.shell import Shell
 
 # A message about more jobs than this lists their names, and not a line for each.
 DETAILED_MAX = 3
@@ -39,6 +41,9 @@ def _remedies(rows: Sequence[Notification]) -> Iterator[tuple[str, str]]:
         )
     if any(row.node and not row.is_ending for row in latest):
         yield "What to do: Repair or replace the voter, and stop no other until then. Details: ", "tenure status"
+    for row in latest:
+        if row.is_about_keys and not row.is_ending:
+            yield f"What to do: {keys.ADVICE} To list them: ", keys.list_command(Shell(), row.tenant)
     if command := _settle_command(latest):
         yield ADVICE, command
     if len(latest) > DETAILED_MAX:

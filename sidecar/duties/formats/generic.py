@@ -24,6 +24,9 @@ def encode_payload(row: Notification, page_url: str = "") -> bytes:
     elif row.is_certificate:
         kind = f"certificate.{row.what}"
         facts = {"since": iso(row.since_ms), "reason": row.reason}
+    elif row.is_about_keys:
+        kind = f"keys.{row.what}"
+        facts = {"tenant": row.tenant, "count": 0 if row.is_ending else row.count, "since": iso(row.since_ms)}
     elif row.node:
         kind = f"voter.{row.what}"
         facts = {"node": row.node, "since": iso(row.since_ms), "reason": row.reason}

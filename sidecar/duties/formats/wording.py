@@ -20,6 +20,7 @@ from sidecar.core.jobs.reasons import Why, parse
 from sidecar.duties.formats.advice import DETAILED_MAX, describe_advice, is_call_held, remedy_lines
 from sidecar.duties.formats.decisions import decision_lines
 from sidecar.text import brief_errors
+from sidecar.text.display import pluralize
 from sidecar.text.frozen.stored import without_advice, without_command
 from sidecar.text.money import round_quoted
 from sidecar.text.reasons import in_words
@@ -48,6 +49,7 @@ _PHRASES = {
     kinds.EXPIRING: ("expires soon", "expire soon"),
     kinds.EXPIRED: ("has expired", "have expired"),
     kinds.UNAVAILABLE: ("is unavailable", "are unavailable"),
+    kinds.IN_DOUBT: ("has keys in doubt", "have keys in doubt"),
 }
 
 
@@ -111,6 +113,10 @@ def headline(rows: Sequence[Notification]) -> str:
     elif last.node:
         was_removed = last.is_ending and last.reason
         line = f"Tenure's voter {name_of(last)} {'needs no more attention' if was_removed else _story(rows)}"
+    elif last.is_about_keys:
+        line = (
+            f"Tenant {name_of(last)} has {'no more keys' if last.is_ending else pluralize(last.count, 'key')} in doubt"
+        )
     elif last.is_about_family:
         line = f"{'Election family' if rows[0].is_ending else 'An election of'} {name_of(last)} {_story(rows)}"
     else:
@@ -142,6 +148,8 @@ def _time(wall_ms: int) -> str:
 def _noun(row: Notification) -> str:
     if row.is_certificate:
         return "certificate"
+    if row.is_about_keys:
+        return "tenant"
     if row.node:
         return "voter"
     if row.election:

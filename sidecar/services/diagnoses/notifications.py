@@ -53,7 +53,7 @@ def _summarize(told: GetStoryResponse) -> dict[str, object]:
 
 def _find_occurrence(machine: Machine, row: Notification) -> Occurrence | None:
     """Return the occurrence that a notification is about, or None if there is none or its state has changed."""
-    if row.budget or row.election or row.is_about_cluster or row.is_ending or row.what == kinds.LATE:
+    if not row.job or row.is_ending or row.what == kinds.LATE:
         return None
     found = list(machine.occurrences_at(row.tenant, row.job, row.due_ms))
     # If the notification merges several events, its sequence and its due time belong to different occurrences.

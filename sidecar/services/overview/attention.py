@@ -27,6 +27,7 @@ def list_attention(
     approvals: int,
     sick: Sequence[election_pb2.SickReplica],
     elections: Mapping[Key, Troubles],
+    keys_in_doubt: int,
 ) -> list[pb.Attention]:
     """Return a total for each kind of trouble that exists, such as "3 occurrences failed".
 
@@ -50,6 +51,7 @@ def list_attention(
         _total(pb.ATTENTION_KIND_NODES, len(down), "node", "unavailable", down),
         _total(pb.ATTENTION_KIND_ELECTIONS, troubled, "election", "without a stable leader", election_names),
         _total(pb.ATTENTION_KIND_HELD, held, "occurrence", "held for review"),
+        _total(pb.ATTENTION_KIND_KEYS, keys_in_doubt, "key", "in doubt"),
         _total(pb.ATTENTION_KIND_FAILED, occurrences[pb.JOB_CAUSE_FAILED], "occurrence", "failed"),
         _total(pb.ATTENTION_KIND_MISSED, occurrences[pb.JOB_CAUSE_MISSED], "occurrence", "missed"),
         _total(pb.ATTENTION_KIND_BUDGETS, len(exhausted), "budget", "exhausted", budget_names),
@@ -63,7 +65,7 @@ def list_attention(
 def count_problems(attention: Iterable[pb.Attention], groups: Sequence[Group], others: int) -> int:
     """Return the number of entries that ``tenure status`` and the dashboard would show if their lists had no caps.
 
-    ``others`` is the number of entries about elections, limits and replicas.
+    ``others`` is the number of entries about elections, limits, replicas and keys.
     """
     totals = Counter({each.kind: each.count for each in attention})
     of_jobs = sum(group.members[0].shortage is None for group in groups)

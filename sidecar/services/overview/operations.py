@@ -19,7 +19,7 @@ from functools import cached_property, partial
 from itertools import chain, islice
 from typing import NamedTuple
 
-from tenure.v1 import approval_pb2, job_pb2, lease_pb2, overview_pb2, switch_pb2
+from tenure.v1 import approval_pb2, dedup_pb2, job_pb2, lease_pb2, overview_pb2, switch_pb2
 from tenure.v1.overview_pb2 import JobCause, JobCondition
 
 from sidecar.core.commands import SwitchMode
@@ -82,6 +82,8 @@ LEADERS_MAX = 5
 ELECTIONS_MAX = 50
 COSTLIEST_MAX = 10
 SICK_MAX = 50
+KEYS_MAX = 10
+KEY_ERROR_MAX = 1_000
 SEARCH_BYTES_MAX = 256
 # The number of cached responses. Each can take about 300 kB.
 ANSWERS_MAX = 20
@@ -390,11 +392,13 @@ class Overviews(MachineResource):
         elections = {key: each for key, each in self._machine.election_index.list_troubles() if key[0] in tenants}
         examples = islice(walk_examples(elections.values()), ELECTIONS_MAX)
         leaders = islice(walk_led(self._machine, tenants), LEADERS_MAX)
+        teams = list(self._teams(tenants, scans))
+        doubts = [team.keys_in_doubt_total for team in teams if team.keys_in_doubt_total]
         answer = overview_pb2.GetOverviewResponse(
             troubled_total=sum(health.troubled for health in scan),
             switches=[self._views.switch(row) for row in switches[:SHOWN_MAX]],
             switches_total=len(switches),
-            teams=list(self._teams(tenants, scans)),
+            teams=teams,
             status=status,
             wall_ms=self._views.wall_ms(),
             changes=list_changes(self._machine.audit_entries(), {FLEET, *tenants}),
@@ -416,7 +420,7 @@ class Overviews(MachineResource):
             shared_limits_total=len(shared),
             costliest=costliest,
             groups=shown_groups,
-            attention=list_attention(problems, held, nodes, used_up, approvals_total, sick, elections),
+            attention=list_attention(problems, held, nodes, used_up, approvals_total, sick, elections, sum(doubts)),
             doubtful_successes=doubtful,
             groups_total=len(groups),
             causes=_count_jobs_by_cause(problems),
@@ -425,7 +429,8 @@ class Overviews(MachineResource):
         )
         answer.problems.extend(list_problems(answer, Shell()))
         full_limits = sum(map(is_problem, answer.limits))
-        answer.verdict.problems = count_problems(answer.attention, groups, len(elections) + full_limits + len(sick))
+        others = len(elections) + full_limits + len(sick) + len(doubts)
+        answer.verdict.problems = count_problems(answer.attention, groups, others)
         answer.verdict.warnings.extend(list_warnings(answer.status, nodes, answer.limits))
         return answer
 
@@ -472,6 +477,11 @@ class Overviews(MachineResource):
                 free_slots=free_slots,
                 runs=runs,
                 lately=self._occurrence_counts.summarize(tenant, self._from_bucket),
+                keys_in_doubt_total=self._machine.key_alerts.count(tenant),
+                keys_in_doubt=[
+                    dedup_pb2.Record(tenant=tenant, key=row.key, attempt=row.attempt, error=row.error[:KEY_ERROR_MAX])
+                    for row in self._machine.key_alerts.list_first(tenant, KEYS_MAX)
+                ],
             )
             self._agent_history.fill_agent_counts(team)
             yield team

@@ -159,6 +159,8 @@ def describe_failure(row: Notification) -> str:
         about = f"voter {row.node}, {row.event}"
     if row.is_certificate:
         about = f"certificate, {row.event}"
+    if row.is_about_keys:
+        about = f"keys of tenant {row.tenant}, {row.event}"
     if row.budget:
         name = f"budget {row.tenant}/{row.budget}" if row.tenant else f"fleet budget {row.budget}"
         about = f"{name}, {row.what.removeprefix('budget_')}"

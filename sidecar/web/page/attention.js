@@ -19,6 +19,7 @@ import {
   shownTenant,
   state,
 } from "./dom.js";
+import { confirmAnswer } from "./occurrence/doubts.js";
 import { workLink } from "./occurrence/list.js";
 import { settleGroup } from "./occurrence/selection.js";
 import { describeRejections, listMembers, retry, retryGroup, sendAll } from "./retry.js";
@@ -39,6 +40,8 @@ const HANDLERS = {
   raise: ({ budget }, reload) => raise(budget, reload),
   release: ({ lease }, reload) => releaseLease(lease, lease.holders[0], reload),
   retire: ({ lease }, reload) => retireElection(lease, reload),
+  done: settleKey,
+  redo: settleKey,
 };
 // The actions that the operator role alone does not allow.
 const CONDITIONS = { pause: ({ job }) => canStop(job), raise: ({ budget }) => canChange(budget ?? {}) };
@@ -59,7 +62,11 @@ const SUMMARIES = { node: "Node unavailable", "no leader": "No leader" };
 export const repairButtons = (actions, about, subject, reload) =>
   actions
     .filter(({ name }) => name in HANDLERS && (CONDITIONS[name]?.(about) ?? canAct()))
-    .map(({ name, label }) => button(`${label}…`, () => HANDLERS[name](about, reload), subject));
+    .map((action) => button(`${action.label}…`, () => HANDLERS[action.name](about, reload, action), subject));
+
+function settleKey(_, reload, action) {
+  confirmAnswer({}, action, reload, { entry: { name: action.resolveRecord.key } });
+}
 
 export const guideLink = ({ guide }) => h("a", { href: `#/oncall/${guide.split("#")[1]}` }, "What to do");
 
@@ -105,7 +112,9 @@ function problemRow(problem, position, now, showJobs, reload) {
   const isOfMany = group?.count > 1;
   const name = job && (isOfMany ? `${group.count} jobs${ofTenant(job.tenant)}` : fullName(job));
   const subject = `${name ?? problem.name ?? problem.kind}, problem ${position}`;
-  const [repair, ...alternatives] = repairButtons(problem.actions, about, subject, reload);
+  const buttons = repairButtons(problem.actions, about, subject, reload);
+  // Neither answer about a key is the better one, so both are shown.
+  const [repair, ...alternatives] = problem.kind === "key" && buttons.length ? [buttons] : buttons;
   const briefError = group?.briefError ?? problem.error;
   const [summary, sentence = ""] = summarize(problem, group);
   const parts = problem.parts?.map((part, at) => problemRow(part, `${position}.${at + 1}`, now, showJobs, reload));
@@ -127,7 +136,10 @@ function problemRow(problem, position, now, showJobs, reload) {
   ];
   return h(
     "li",
-    { class: isOfMany ? "problem group" : "problem", "data-key": problem.groupId ?? `${problem.kind} ${problem.name}` },
+    {
+      class: isOfMany ? "problem group" : "problem",
+      "data-key": problem.groupId ?? `${problem.kind} ${problem.name ?? problem.work}`,
+    },
     state(SHAPES[problem.state] ?? "late", problem.state === "held" ? HELD : capitalize(problem.state)),
     h(
       "div",
@@ -148,12 +160,12 @@ function problemRow(problem, position, now, showJobs, reload) {
   );
 }
 
-function describeWork({ tenant, job: name, work, sinceWallMs }, { group, job, lease }) {
+function describeWork({ kind, tenant, job: name, work, sinceWallMs }, { group, job, lease }) {
   const others = group && (number(group.occurrences) || group.count) - 1;
   const place = lease ? leaseLink(lease) : name && jobLink({ tenant, name });
   const example = [
     job?.dueWallMs && [workLink({ ...job, job: name, payloadExcerpt: work }), " in "],
-    place ?? shownTenant(tenant),
+    kind === "key" ? work && h("code", null, work) : (place ?? shownTenant(tenant)),
     others > 0 && ` and ${others.toLocaleString("en")} more`,
   ];
   return h(

@@ -40,6 +40,12 @@ CASES = {
     "unrestored_state": ("the replay of pay lacks a change", "2 effects selected", "DOUBT_CAUSE_UNRESTORED_STATE"),
     "other_inputs": ("pay has a stored outcome for other inputs", "does NOT run", "DOUBT_CAUSE_OTHER_INPUTS"),
     "changed_call": ("email may repeat an earlier call", "email (new)", "DOUBT_CAUSE_CHANGED_CALL"),
+    "key_in_doubt": (
+        "A key of tenant default is in doubt outside a job (timed out).",
+        "charge/0",
+        "ATTENTION_KIND_KEYS",
+    ),
+    "keys_in_doubt": ("12 keys of tenant default are in doubt", "charge/11", ""),
     "held": ("held for review: its replica was lost", "to=ann", ""),
     "failed": ("1 occurrence of mail failed (no route).", "no route", "JOB_CAUSE_FAILED ATTENTION_KIND_FAILED"),
     "failed_twice": ("2 occurrences of mail failed", "2  failed: no route", ""),
@@ -167,6 +173,14 @@ class Scene:
         owner = {"tenant": "default", "session_id": agent.session, "key": key}
         await agent.dedup.BeginRecord(dedup_pb2.BeginRecordRequest(**owner, **fields), timeout=DEADLINE_S)
         return owner | {"attempt": 1}
+
+    async def key_in_doubt(self, key="charge/0"):
+        request = dedup_pb2.FailRecordRequest(**await self.begin(self.agent, key), in_doubt=True, error="timed out")
+        await self.agent.dedup.FailRecord(request, timeout=DEADLINE_S)
+
+    async def keys_in_doubt(self):
+        for number in range(12):
+            await self.key_in_doubt(f"charge/{number}")
 
     async def agent_lost(self):
         await self.queue()

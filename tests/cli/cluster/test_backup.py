@@ -109,7 +109,7 @@ def test_first_token_option_sets_next_fencing_token(tmp_path: Path, capsys: pyte
     assert run(["backup", "restore", "--first-token", "5000"]) == 0
     machine = begun(tmp_path / "data")
     assert machine.last_token == 4_999
-    assert machine.effective_switch("", "") is None
+    assert machine.effective_switch("", "").of_restore
     assert run(["backup", "restore", str(KEPT), "--first-token", "7", "--data-dir", str(tmp_path / "other")]) == 2
     assert "--first-token 7 is not allowed: 292 to" in capsys.readouterr().err
 
@@ -133,12 +133,14 @@ def test_restore_if_empty_needs_no_backup_file_once_restored(tmp_path: Path) -> 
     assert begun(tmp_path / "data").counts()["jobs"] > 0
 
 
-def test_pause_notice_appears_only_for_backup_with_jobs(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_pause_notice_appears_with_and_without_jobs(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     assert run(["backup", "restore"]) == 0
     (empty,) = (tmp_path / "data" / "snapshots").glob("*.snapshot")
     for name, file in (("a", empty), ("b", KEPT)):
+        capsys.readouterr()
         assert run(["backup", "restore", str(file), "--cluster-id", name, "--data-dir", str(tmp_path / name)]) == 0
-        assert ("jobs are paused" in capsys.readouterr().out) == (file == KEPT)
+        printed = " ".join(capsys.readouterr().out.split())
+        assert "jobs and leaders are paused" in printed and "reject new keys" in printed and "tenure resume" in printed
 
 
 @pytest.mark.process

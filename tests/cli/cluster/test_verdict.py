@@ -33,6 +33,11 @@ async def settle(scene):
             await do(f"job resolve mail {row.due_ms} --as succeeded --attempt {row.attempt} --reason checked")
 
 
+async def settle_keys(scene):
+    for record in (await paste("tenure dedup ls --state unknown --json")).json():
+        await do(f"dedup resolve {record['key']} --as completed --attempt 1 --reason checked")
+
+
 async def retry(scene):
     await do("job retry '*' --state failed --since 1h --reason fixed --yes")
 
@@ -134,6 +139,7 @@ async def outlast_history(scene):
 REPAIRS = {
     settle: "in_doubt two_in_doubt agent_lost restored held_turn left_path identical_call unrestored_state "
     "other_inputs changed_call held two_held crashed",
+    settle_keys: "key_in_doubt keys_in_doubt",
     retry: "failed failed_twice failed_jobs unproven_replica",
     retry_unknown: "lost_for_good",
     deploy_fix: "dying_agent losing",

@@ -124,7 +124,7 @@ def test_a_restored_cluster_stays_stopped_and_keeps_its_queue(
         assert (switch["mode_text"], switch["remaining_ms"]) == ("kill" if killed else "pause", 0)
 
         if not killed:
-            assert "Held for review: 1 occurrence." in restored.text and "All jobs are paused" in restored.text
+            assert "Held for review: 1 occurrence." in restored.text and "and leaders are paused" in restored.text
             (held,) = console.paste(f"{restored.command('job held')} --json {address}").json()
             assert (held["job"], held["reason"]) == ("invoice", "restored")
             console.paste(f"{restored.command('job retry')} --yes {address}")

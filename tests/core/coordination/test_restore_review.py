@@ -6,6 +6,7 @@ from sidecar.core import commands as c
 from sidecar.core.coordination.restored import Restored
 from sidecar.core.coordinator.coordinator import Coordinator
 from sidecar.core.kernel.levels import LEVEL, RELEASES
+from sidecar.core.kernel.results import BeginOutcome, Reason
 from sidecar.core.machine import Machine
 
 WHO = {"actor": "ann", "reason": "test"}
@@ -28,6 +29,9 @@ class Cluster:
 
     def connect(self):
         self.session = self.do(c.OpenSession(tenant="t", suffix="a", ttl_ms=60_000)).session
+
+    def begin(self, key, **options):
+        return self.do(c.BeginRecord(tenant="t", key=key, session=self.session, **options))
 
     def restore(self):
         self.machine.mark_restored(Restored("restore", "restored"))
@@ -77,3 +81,17 @@ def test_level_10_knows_no_review():
     cluster = Cluster(Machine, level=10)
     cluster.restore()
     assert cluster.machine.effective_switch("", "") is None
+    assert cluster.begin("new").outcome is BeginOutcome.NEW
+
+
+def test_key_that_ran_in_an_older_backup_begins_no_attempt():
+    cluster = Cluster(Machine, level=10)
+    cluster.begin("running", owner_loss=c.OwnerLoss.UNKNOWN)
+    cluster.begin("repeatable", owner_loss=c.OwnerLoss.RETRY)
+    cluster.do(c.SetLevel(level=LEVEL, release=RELEASES[LEVEL], actor="ann"))
+    cluster.restore()
+    assert cluster.begin("running").outcome is BeginOutcome.UNKNOWN
+    assert cluster.begin("repeatable").reason is Reason.SWITCHED_OFF
+    cluster.resume()
+    cluster.stop(c.SwitchMode.PAUSE)
+    assert cluster.begin("repeatable").outcome is BeginOutcome.NEW

@@ -173,6 +173,18 @@ def hold_is_settled(fleet):
     fleet.expect(after=1)
 
 
+@scenario("KeysInDoubt")
+def key_in_doubt_is_settled(fleet):
+    about = {"tenant": "t", "key": "charge/7"}
+    session = fleet.join()
+    fleet.do(c.BeginRecord(**about, session=session))
+    fleet.do(c.FailRecord(**about, session=session, attempt=1, retryable=False, in_doubt=True, error="timed out"))
+    texts = ("tenant t has keys in doubt outside jobs", "tenure dedup ls --state unknown --tenant t")
+    fleet.expect(alert("KeysInDoubt", "warning", *texts, {"tenant": "t"}, page=""), after=2)
+    fleet.do(c.ResolveRecord(**about, attempt=1, resolution=c.Resolution.COMPLETED, actor="ann", reason="checked"))
+    fleet.expect(after=1)
+
+
 @scenario("JobHeld")
 def hold_outlasts_its_job(fleet):
     occurrence = lose_run(fleet, HolderLoss.HOLD_FOR_PERSON)

@@ -78,7 +78,7 @@ class Alerts:
 
     def _choose_shared(self, row: Notification) -> int:
         """Return the ``shared_ms`` of the alert that a new one joins or starts, or 0 if it stays separate."""
-        if row.budget or row.election or row.is_about_cluster or receiver_of(row.target) is not Receiver.PAGERDUTY:
+        if not row.job or receiver_of(row.target) is not Receiver.PAGERDUTY:
             return 0
         at_target = self.by_target.get((row.tenant, row.target), {})
         newest = list(islice(reversed(at_target.values()), SEPARATE_MAX))

@@ -24,6 +24,7 @@ FAILING = "failing"
 EXPIRING = "expiring"
 EXPIRED = "expired"
 UNAVAILABLE = "unavailable"
+IN_DOUBT = "in_doubt"
 
 
 class Subject(NamedTuple):
@@ -126,6 +127,11 @@ class Notification(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
     def is_certificate(self) -> bool:
         """True if the notification opens or ends the alert about the cluster's certificates. Its subject is empty."""
         return (self.ends or self.what) in (EXPIRING, EXPIRED)
+
+    @property
+    def is_about_keys(self) -> bool:
+        """True if the notification opens or ends the alert about a tenant's keys in doubt. Its subject is empty."""
+        return IN_DOUBT in (self.what, self.ends)
 
     @property
     def is_about_family(self) -> bool:

@@ -2,7 +2,7 @@
 
 A notification reports that a job failed, was missed, is late, is blocked (blocked_jobs.py), has recovered, or needs
 approval, that a budget is running out (budget_alerts.py), that an election has a problem (election_alerts.py), or that
-a certificate expires (certificate_alerts.py). voter_alerts.py adds unavailable voters.
+a certificate expires (certificate_alerts.py). voter_alerts.py adds unavailable voters, and key_alerts.py keys in doubt.
 
 Rules
   * A job can name a target for each kind of event. A target is a webhook URL or another job of the same tenant. If the

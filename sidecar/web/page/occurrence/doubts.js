@@ -69,7 +69,7 @@ export function confirmAnswer(row, action, reload, { entry, notes = [] } = {}) {
   // that waits for a response would keep the button disabled during that click.
   const laterEffects = row.held && (resolveRecord || action.name === "retry") && warnOfLaterEffects(row);
   const subject = resolveRecord ? describe(entry) : `this occurrence of ${jobName(row)}`;
-  const resultLabel = `Result that the handler receives, as JSON${needsResult ? "" : " (optional)"}`;
+  const resultLabel = `Result that the ${row.job ? "handler" : "caller"} receives, as JSON${needsResult ? "" : " (optional)"}`;
   const resultInput = h("input", {
     name: "result",
     required: needsResult,
@@ -104,7 +104,7 @@ export function confirmAnswer(row, action, reload, { entry, notes = [] } = {}) {
         });
       else await call("JobService.ResolveOccurrence", { ...resolveOccurrence, ...by });
       // The answer is recorded, so a failure of this read must not look like a failure of the action.
-      return explainOccurrence(row).then(describeContinuation, () => "");
+      return row.job ? explainOccurrence(row).then(describeContinuation, () => "") : "";
     },
   });
 }

@@ -664,9 +664,11 @@ class Agent(AgentCalls):
         options. An async function stays asynchronous, even if another decorator has wrapped it. A plain one runs in the
         caller's thread.
 
-        Errors and returned responses are judged like those of `tenure.effect`. After a crash or an error in doubt,
-        later calls raise RecordUnknown until ``tenure dedup resolve`` records the real outcome. If the result cannot be
-        serialized or exceeds 900,000 bytes, the first caller still receives it, and later calls raise ResultNotKept.
+        Errors and the responses of HTTP clients are judged like those of `tenure.effect`. A web route's own response is
+        stored, unless its status is 400 or more: that counts as an error, but is still returned. After a crash or an
+        error in doubt, later calls raise RecordUnknown until ``tenure dedup resolve`` records the real outcome. If the
+        result cannot be serialized or exceeds 900,000 bytes, the first caller still receives it, and later calls raise
+        ResultNotKept. After a restore, a new key raises SwitchedOff until an operator resumes the fleet.
         """
 
         idempotency = wiring.idempotent.Idempotency(key, self.name, **options)

@@ -19,7 +19,8 @@ from tenure._durable.calls import Call, current_call, idempotent_call
 from tenure._durable.error_policy import ErrorPolicy
 from tenure._durable.idempotency import EffectOptions, check_one_write, perform, reject_generator
 from tenure._durable.inputs import Inputs, Sources
-from tenure._inspection.codec.results import ResultSerializer
+from tenure._durable.routes import ErrorStatus, RouteOptions
+from tenure._inspection.codec.route_responses import RouteSerializer
 from tenure._inspection.identity.captured import find_instance
 from tenure._jobs.active_run import ActiveRun
 from tenure._jobs.views import find_run
@@ -122,7 +123,7 @@ class Idempotency:
     def _adapt_to(self, function: Callable[..., Any]) -> EffectOptions:
         """Return the options for a function. Raises TypeError for a generator."""
         reject_generator(function)
-        serializer = self._serializer or ResultSerializer(function, exact=False)
+        serializer = self._serializer or RouteSerializer(function, exact=False)
         return EffectOptions(serializer, self._owner_loss, self._policy)
 
     def _identify(self, callee: Callee, args: tuple[Any, ...], kwargs: dict[str, Any]) -> tuple[str, CallFingerprint]:
@@ -151,12 +152,15 @@ class Idempotency:
         self, driver: Driver, options: EffectOptions, begun: Attempt | SyncAttempt, function: functools.partial[Any]
     ) -> Any:
         attempt = state_of(begun)
+        options = RouteOptions.of_call(options, function)
         if self._owner_loss == "retry":
             return await perform(driver, options, attempt, function)
         call = Call(attempt.key, getattr(function.func, "__name__", attempt.key))
         token = idempotent_call.set(call)
         try:
             return await perform(driver, options, attempt, function, call)
+        except ErrorStatus as error:
+            return error.value
         finally:
             call.own_error = None  # An exception would keep the variables of its frames alive.
             idempotent_call.reset(token)

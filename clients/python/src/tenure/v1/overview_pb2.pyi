@@ -12,6 +12,7 @@ from tenure.v1 import approval_pb2 as _approval_pb2
 from tenure.v1 import audit_pb2 as _audit_pb2
 from tenure.v1 import budget_pb2 as _budget_pb2
 from tenure.v1 import cluster_pb2 as _cluster_pb2
+from tenure.v1 import dedup_pb2 as _dedup_pb2
 from tenure.v1 import election_pb2 as _election_pb2
 from tenure.v1 import job_pb2 as _job_pb2
 from tenure.v1 import lease_pb2 as _lease_pb2
@@ -146,6 +147,8 @@ class _AttentionKindEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_Attenti
     """Elections without a leader, with a stalled one, or with failing terms."""
     ATTENTION_KIND_REPLICAS: _AttentionKind.ValueType  # 9
     """Replicas that keep failing or are stuck."""
+    ATTENTION_KIND_KEYS: _AttentionKind.ValueType  # 10
+    """Keys in doubt outside jobs."""
 
 class AttentionKind(_AttentionKind, metaclass=_AttentionKindEnumTypeWrapper): ...
 
@@ -165,6 +168,8 @@ ATTENTION_KIND_ELECTIONS: AttentionKind.ValueType  # 8
 """Elections without a leader, with a stalled one, or with failing terms."""
 ATTENTION_KIND_REPLICAS: AttentionKind.ValueType  # 9
 """Replicas that keep failing or are stuck."""
+ATTENTION_KIND_KEYS: AttentionKind.ValueType  # 10
+"""Keys in doubt outside jobs."""
 Global___AttentionKind: _TypeAlias = AttentionKind  # noqa: Y015
 
 @_typing.final
@@ -487,6 +492,8 @@ class Team(_message.Message):
     SINCE_WALL_MS_FIELD_NUMBER: _builtins.int
     AGENTS_LOST_FIELD_NUMBER: _builtins.int
     LATELY_FIELD_NUMBER: _builtins.int
+    KEYS_IN_DOUBT_TOTAL_FIELD_NUMBER: _builtins.int
+    KEYS_IN_DOUBT_FIELD_NUMBER: _builtins.int
     tenant: _builtins.str
     jobs: _builtins.int
     troubled: _builtins.int
@@ -502,8 +509,14 @@ class Team(_message.Message):
     since_wall_ms: _builtins.int
     agents_lost: _builtins.int
     """The number of agents lost since `since_wall_ms`."""
+    keys_in_doubt_total: _builtins.int
+    """The number of keys in doubt that belong to no job, such as those of idempotent functions."""
     @_builtins.property
     def lately(self) -> Global___Lately: ...
+    @_builtins.property
+    def keys_in_doubt(self) -> _containers.RepeatedCompositeFieldContainer[_dedup_pb2.Record]:
+        """At most 10 of them, with only the tenant, the key, the attempt and the start of the error."""
+
     def __init__(
         self,
         *,
@@ -518,10 +531,12 @@ class Team(_message.Message):
         since_wall_ms: _builtins.int = ...,
         agents_lost: _builtins.int = ...,
         lately: Global___Lately | None = ...,
+        keys_in_doubt_total: _builtins.int = ...,
+        keys_in_doubt: _abc.Iterable[_dedup_pb2.Record] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["lately", b"lately"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["agents", b"agents", "agents_lost", b"agents_lost", "agents_most", b"agents_most", "free_slots", b"free_slots", "jobs", b"jobs", "lately", b"lately", "runs", b"runs", "since_wall_ms", b"since_wall_ms", "tenant", b"tenant", "troubled", b"troubled", "workers", b"workers"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["agents", b"agents", "agents_lost", b"agents_lost", "agents_most", b"agents_most", "free_slots", b"free_slots", "jobs", b"jobs", "keys_in_doubt", b"keys_in_doubt", "keys_in_doubt_total", b"keys_in_doubt_total", "lately", b"lately", "runs", b"runs", "since_wall_ms", b"since_wall_ms", "tenant", b"tenant", "troubled", b"troubled", "workers", b"workers"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1049,7 +1064,7 @@ class Problem(_message.Message):
     GUIDE_FIELD_NUMBER: _builtins.int
     PARTS_FIELD_NUMBER: _builtins.int
     kind: _builtins.str
-    """"node", "limit", "election", "replica", "budget", or a JobCause in words, such as "no worker"."""
+    """"node", "limit", "election", "replica", "key", "budget", or a JobCause in words, such as "no worker"."""
     tenant: _builtins.str
     name: _builtins.str
     """The node, the election, the family as PREFIX:*, the replica's session or the budget."""
@@ -1061,7 +1076,7 @@ class Problem(_message.Message):
     occurrences: _builtins.int
     """As in JobGroup."""
     work: _builtins.str
-    """An excerpt of one occurrence's payload and call. Empty for viewers."""
+    """An excerpt of one occurrence's payload and call, or a key in doubt. Empty for viewers."""
     state: _builtins.str
     """A word or two, such as "failing"."""
     sentence: _builtins.str
@@ -1084,7 +1099,7 @@ class Problem(_message.Message):
 
     @_builtins.property
     def parts(self) -> _containers.RepeatedCompositeFieldContainer[Global___Problem]:
-        """If several budgets are exhausted: the first 10. If several elections of a family have a problem: at most 5."""
+        """At most 10 of several exhausted budgets or keys in doubt, or at most 5 troubled elections of a family."""
 
     def __init__(
         self,
@@ -1151,7 +1166,7 @@ class Verdict(_message.Message):
     problems: _builtins.int
     """One for each unavailable node, troubled election, entry of `sick_replicas` and group of jobs, but only one for all
     exhausted budgets with their groups, and one for each family of elections. A limit that has turned a campaign away
-    counts too. Pending approvals, switches and warnings are not problems.
+    counts too, and so does a tenant with keys in doubt. Pending approvals, switches and warnings are not problems.
     """
     @_builtins.property
     def warnings(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:

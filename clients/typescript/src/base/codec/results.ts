@@ -24,7 +24,7 @@ const RETURN_KEYS = "For the objects of an ORM, return primary keys";
 const STATUSES_WITHOUT_BODY = [204, 205, 304];
 
 /** The value for the caller, and either the bytes to store or the reason why there are none. */
-type Stored<T> = { value: T; bytes: Uint8Array } | { value: T; bytes?: undefined; whyNot: string; isOversized?: true };
+export type Stored<T> = { value: T; bytes: Uint8Array } | { value: T; bytes?: undefined; whyNot: string; isOversized?: true };
 
 /**
  * Prepares a result for storage. The caller gets a decoded copy, so that the first call and a replay are alike.
@@ -33,11 +33,7 @@ type Stored<T> = { value: T; bytes: Uint8Array } | { value: T; bytes?: undefined
  */
 export function storeResult<T>(value: T, kind: "step" | "effect", { instances = false } = {}): Stored<T> {
   try {
-    if (kind === "effect" && isResponse(value)) {
-      // Only the status is stored, in the form that the Python client uses for a response.
-      const tree = ["instance", 0, "object", ["list"], { status_code: value.status, content: null }];
-      return { value, bytes: Buffer.from(PREFIX + JSON.stringify([[RESPONSE_CLASS], tree])) };
-    }
+    if (kind === "effect" && isResponse(value)) return { value, bytes: writeResponse(value.status) };
     if (instances && isAxiosResponse(value)) {
       // A response of axios also holds its socket and its credentials.
       const { status, statusText, data } = value;
@@ -55,6 +51,12 @@ export function storeResult<T>(value: T, kind: "step" | "effect", { instances = 
   } catch (error) {
     return { value, whyNot: error instanceof Error ? error.message : "reading it failed" };
   }
+}
+
+/** Writes a response in the form that the Python client uses. The headers are JSON text, which needs no tags. */
+export function writeResponse(status: number, body?: Buffer, headers?: string[][]): Buffer {
+  const state = { status_code: status, content: toTaggedNode(body) ?? null, headers: JSON.stringify(headers) };
+  return Buffer.from(PREFIX + JSON.stringify([[RESPONSE_CLASS], ["instance", 0, "object", ["list"], state]]));
 }
 
 export function isResponse(value: unknown): value is Response {
@@ -193,7 +195,7 @@ function decode(node: unknown, classes: string[][]): unknown {
   const [index, base, content, state] = items as [number, string, unknown[], Record<string, unknown>];
   // An instance of a subclass of a built-in type, such as a named tuple, becomes that type.
   if (base !== "object") return fromPythonType(base, content);
-  if (classes[index]?.[0] === RESPONSE_CLASS[0]) return toResponse(Number(state.status_code), state.content);
+  if (classes[index]?.[0] === RESPONSE_CLASS[0]) return toResponse(state);
   // A pydantic model, a dataclass or another Python object becomes a plain object with its fields.
   const fields = Object.entries(state).filter(([name]) => !/^__(pydantic_\w+|fields_set)__$/.test(name));
   return { ...Object.fromEntries(fields), ...(state.__pydantic_extra__ as object | undefined) };
@@ -246,9 +248,11 @@ function toDate([year = 0, month = 0, day, hour, minute, second, micros = 0]: nu
   return new Date(date.getTime() - offsetMs);
 }
 
-function toResponse(status: number, content: unknown): Response {
-  if (STATUSES_WITHOUT_BODY.includes(status)) return new Response(null, { status });
-  if (isUint8Array(content)) return new Response(content, { status });
+function toResponse({ status_code, content, headers = "[]" }: Record<string, unknown>): Response {
+  const status = Number(status_code);
+  const init = { status, headers: JSON.parse(String(headers)) };
+  if (STATUSES_WITHOUT_BODY.includes(status)) return new Response(null, init);
+  if (isUint8Array(content)) return new Response(content, init);
   const missing = new Error("the body of this response was not stored. Let the effect return the data that you need");
   return new Response(new ReadableStream({ start: (body) => body.error(missing) }), { status });
 }

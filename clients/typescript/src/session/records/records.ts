@@ -1,6 +1,7 @@
 /** One attempt at an idempotency key: doing its work, recording the outcome, or replaying an earlier outcome. */
 
 import { isResponse, readResult, storeResult } from "../../base/codec/results.js";
+import { isRouteResponse, storeRouteResponse } from "../../base/codec/route-responses.js";
 import { maskError } from "../../base/codec/secrets.js";
 import { ERROR_BYTES_MAX, errorText, quoted, shorten } from "../../base/descriptions.js";
 import {
@@ -136,7 +137,14 @@ export class Attempt {
       // The function has run, and may have acted before it returned that. So this is judged like any other error.
       const [unfinished] = findUnfinished(value);
       if (unfinished) throw new TypeError(explainUnfinished(this.name || "the function", unfinished));
-      failure = failureIn(value, requests, policy.tool !== undefined);
+      const status = policy.isIdempotent && isRouteResponse(value) ? value.status : 0;
+      if (status >= 400) {
+        // A route's own status does not show how far its work got, so it is judged like a thrown error.
+        const error = new Error(`the function has answered with the HTTP status ${status}`);
+        await this.recordError(Object.assign(error, { status }), policy);
+        return value;
+      }
+      failure = failureIn(status ? undefined : value, requests, policy.tool !== undefined);
       if (failure && !policy.skipsProof) throw failure;
     } catch (error) {
       await this.recordError(error, policy);
@@ -195,8 +203,11 @@ export class Attempt {
 
   /** Records that the work is done, with its result if that can be stored. */
   async keep<T>(value: T, policy: Policy): Promise<T> {
-    const stored = storeResult(value, "effect", { instances: !policy.isIdempotent });
-    if (isResponse(value)) {
+    const isOfRoute = policy.isIdempotent && isRouteResponse(value);
+    const stored = isOfRoute
+      ? await storeRouteResponse(value)
+      : storeResult(value, "effect", { instances: !policy.isIdempotent });
+    if (isResponse(value) && !isOfRoute) {
       this.log.warn(`${this} returned a Response, of which later calls get only the status. Return the data instead`);
     }
 

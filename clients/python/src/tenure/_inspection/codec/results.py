@@ -36,5 +36,5 @@ class ResultSerializer:
             if codec.is_tagged(data):
                 return codec.decode(data, self._hint)
             return self._released.loads(data)
-        except (ValueError, TypeError):
+        except (ValueError, TypeError, RuntimeError):  # pydantic raises the last for an annotation that it rejects.
             return codec.decode(data)  # The result does not fit the function's annotation.
