@@ -131,7 +131,9 @@ async def test_root_keeps_tokens_through_crash_and_restore(machine):
     crash(node)
 
     machine.run("mv tenure lost; tenure backup restore state.backup --single")
-    assert NEW not in machine.start()[1] and machine.take_token() > second
+    assert NEW not in machine.start()[1]
+    machine.run("tenure resume --fleet --id restore --reason reviewed")
+    assert machine.take_token() > second
 
 
 async def test_two_users_get_separate_private_clusters(machine):

@@ -85,7 +85,7 @@ def test_message_has_a_command_but_no_key_or_error(receiver):
 def test_effect_in_doubt_is_left_to_its_job():
     world = notifying()
     world.trigger()
-    world.effect("mail", retryable=False, in_doubt=True, error="timed out")
+    world.effect("mail", in_doubt=True, error="timed out")
     assert world.machine.key_alerts.count("t") == 0
     assert (BAD, "in_doubt") not in sent(world)
 

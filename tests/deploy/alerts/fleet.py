@@ -74,6 +74,7 @@ class Voter(ProposingHost):
         self.settings = Settings(
             node_id=self.name,
             data_dir=fleet.directory,
+            tenants=("default", "t"),
             metrics_jobs_max=1_000 if fleet.has_series else 1,
             **dict(self.changes),
         )

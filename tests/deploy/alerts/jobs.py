@@ -175,6 +175,7 @@ def hold_is_settled(fleet):
 
 @scenario("KeysInDoubt")
 def key_in_doubt_is_settled(fleet):
+    fleet.expect(after=1)
     about = {"tenant": "t", "key": "charge/7"}
     session = fleet.join()
     fleet.do(c.BeginRecord(**about, session=session))

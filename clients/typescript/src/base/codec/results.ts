@@ -24,7 +24,8 @@ const RETURN_KEYS = "For the objects of an ORM, return primary keys";
 const STATUSES_WITHOUT_BODY = [204, 205, 304];
 
 /** The value for the caller, and either the bytes to store or the reason why there are none. */
-export type Stored<T> = { value: T; bytes: Uint8Array } | { value: T; bytes?: undefined; whyNot: string; isOversized?: true };
+export type Stored<T> =
+  { value: T; bytes: Uint8Array } | { value: T; bytes?: undefined; whyNot: string; isOversized?: true };
 
 /**
  * Prepares a result for storage. The caller gets a decoded copy, so that the first call and a replay are alike.

@@ -12,7 +12,8 @@ export const isRouteResponse = (value: unknown): value is Response => isResponse
 export async function storeRouteResponse<T extends Response>(value: T): Promise<Stored<T>> {
   try {
     const bytes = writeResponse(value.status, await readBody(value.clone()), [...value.headers]);
-    if (bytes.length > VALUE_BYTES_MAX) throw new Error(`it has ${bytes.length} bytes, and the limit is ${VALUE_BYTES_MAX}`);
+    if (bytes.length > VALUE_BYTES_MAX)
+      throw new Error(`it has ${bytes.length} bytes, and the limit is ${VALUE_BYTES_MAX}`);
     return { value, bytes };
   } catch (error) {
     return { value, whyNot: error instanceof Error ? error.message : "reading it failed" };
