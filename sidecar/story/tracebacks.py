@@ -40,14 +40,15 @@ def summarize_failure(story: story_pb2.Story) -> list[str]:
     return summarize(call.traceback, call.name)
 
 
+def find_place(call: job_pb2.Call) -> str:
+    """Return the user's file and line at which a call has failed, or "" if that is not known."""
+    frames, _ = _read(call.traceback)
+    return next((str(each._replace(function="")) for each in reversed(_select_own(frames, call.name))), "")
+
+
 def summarize(traceback: str, function: str = "") -> list[str]:
     """Return the user's frames, outermost first, and then the error. ``function`` names one of the user's functions."""
-    lines = traceback.rstrip().splitlines()
-    frames, errors = _read_python(lines)
-    if not frames:
-        frames = [_read_frame(found) for line in reversed(lines) if (found := _NODE_FRAME.fullmatch(line))]
-        root_cause = [line for line in lines if line.startswith("Caused by: ")][-1:]
-        errors = lines[:1] + root_cause if frames else lines[-1:]
+    frames, errors = _read(traceback)
     own = list(dict.fromkeys(map(str, _select_own(frames, function))))
     if len(own) > FRAMES_MAX:
         own = [f"{own[0]}, then {len(own) - FRAMES_MAX} more", *own[1 - FRAMES_MAX :]]
@@ -55,6 +56,16 @@ def summarize(traceback: str, function: str = "") -> list[str]:
     if len(errors) > ERRORS_MAX:
         errors[ERRORS_MAX - 1] += f" (and {len(errors) - ERRORS_MAX} more)"
     return own + errors[:ERRORS_MAX]
+
+
+def _read(traceback: str) -> tuple[list[_Frame], list[str]]:
+    lines = traceback.rstrip().splitlines()
+    frames, errors = _read_python(lines)
+    if not frames:
+        frames = [_read_frame(found) for line in reversed(lines) if (found := _NODE_FRAME.fullmatch(line))]
+        root_cause = [line for line in lines if line.startswith("Caused by: ")][-1:]
+        errors = lines[:1] + root_cause if frames else lines[-1:]
+    return frames, errors
 
 
 def _read_frame(found: re.Match[str]) -> _Frame:

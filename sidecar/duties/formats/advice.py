@@ -47,6 +47,8 @@ def _remedies(rows: Sequence[Notification]) -> Iterator[tuple[str, str]]:
     if command := _settle_command(latest):
         yield ADVICE, command
     if len(latest) > DETAILED_MAX:
+        if any(row.error for row in rows):
+            yield "Details: ", "tenure status"
         return
 
     for row in latest:
@@ -58,9 +60,13 @@ def _remedies(rows: Sequence[Notification]) -> Iterator[tuple[str, str]]:
             name = row.election if is_plain(row.election) else "NAME"
             yield f"What to do: {START_OR_RETIRE}: ", retire_command(row.tenant, name)
     # On a busy job, a recovery follows at once, although the failed occurrence stays failed.
-    diagnosed = {row.subject: row for row, found in zip(rows, _read(rows, "diagnosis"), strict=True) if found}
-    for row in diagnosed.values():
-        yield "Details: ", _explain_command(row)
+    diagnoses = zip(rows, _read(rows, "diagnosis"), strict=True)
+    for row in {row.subject: row for row, found in diagnoses if found or row.error}.values():
+        if row.job:
+            yield "Details: ", _explain_command(row)
+        elif not row.is_about_family:
+            name = row.election if is_plain(row.election) else "NAME"
+            yield "Details: ", Shell("default").command_on("lease get", row.tenant, name)
 
 
 def _explain_command(row: Notification) -> str:

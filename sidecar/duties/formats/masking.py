@@ -1,4 +1,7 @@
-"""Removes credentials from the errors and reasons of a notification, before any format reads or shortens them.
+"""Removes secrets from a notification, before any format reads or shortens it.
+
+No pattern finds every secret in an error, so a message that leaves the cluster has only its class and place. Reasons
+are masked, and so are errors for a target job.
 
 A secret can be anywhere in a URL, under any name, so only the host stays. Tenure's own links are other fields.
 """
@@ -13,8 +16,9 @@ from msgspec.structs import replace
 from tenure._base.credentials import CALL_KEY, MASK, mask_error
 
 from sidecar.core.extensions.notifications.notifications import Notification
-from sidecar.core.extensions.notifications.webhooks import TEXT_MAX
-from sidecar.text.brief_errors import shorten
+from sidecar.core.extensions.notifications.webhooks import TEXT_MAX, is_job
+from sidecar.text.frozen.stored import class_of, split_agent_text
+from sidecar.text.redacted import HIDDEN
 
 # The slashes may be escaped, as in JSON. An apostrophe ends a URL only where it can close a quotation.
 _URL = re.compile(r"""(?<![\w+])[\w+]+:\\?/\\?/(?!\\?/)((?:[^\s"'<>]|'(?![\s,)\]}]|[.:;]?(?:\s|\Z)))+)""")
@@ -41,8 +45,16 @@ _OTHER_FORMS = [
 
 
 def without_credentials(row: Notification) -> Notification:
-    facts = row.facts and json.dumps(json.loads(row.facts, object_hook=_mask_reason)).encode()
-    return replace(row, reason=_mask(row.reason), error=shorten(_mask(row.error), TEXT_MAX), facts=facts)
+    facts = json.loads(row.facts or b"{}", object_hook=_mask_reason)
+    place = facts.pop("place", "")
+    row = replace(row, facts=json.dumps(facts).encode() if facts else b"")
+    if is_job(row.target):
+        return replace(row, reason=_mask(row.reason), error=_mask(row.error))
+    reason, quoted = split_agent_text(row.reason)
+    if quoted:
+        reason += class_of(quoted) or HIDDEN
+    error = (class_of(row.error) or "Error") if row.error else class_of(quoted)
+    return replace(row, reason=_mask(reason), error=f"{error} at {place}" if error and place else error)
 
 
 def _mask_reason(facts: dict[str, Any]) -> dict[str, Any]:

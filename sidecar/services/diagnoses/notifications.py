@@ -14,6 +14,7 @@ from sidecar.core.jobs.occurrence_rows import ENDED, Occurrence, OccurrenceState
 from sidecar.core.machine import Machine
 from sidecar.services.translate.unconfirmed_costs import Settlement, find_blocking
 from sidecar.story.path_holds import OF_ONE_CALL
+from sidecar.story.tracebacks import find_place
 from sidecar.text import display
 
 # A story reads all calls of its occurrence, on the leader's thread. A larger message gets no advice.
@@ -30,7 +31,9 @@ def diagnose(
         occurrence = _find_occurrence(machine, row)
         # An approval request needs no advice, because its message already says how to decide.
         if occurrence is not None and not row.approval and len(rows) <= STORIES_MAX:
-            facts["diagnosis"] = _summarize(tell(occurrence))
+            response = tell(occurrence)
+            facts["diagnosis"] = _summarize(response)
+            facts["place"] = find_place(response.story.failed_call)  # It becomes a part of the error.
         found = _find_unconfirmed(machine, row, occurrence)
         if found and found.causes:
             facts["unconfirmed"] = {"tenant": found.tenant, "causes": dict(found.causes)}

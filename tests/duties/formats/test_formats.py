@@ -26,7 +26,7 @@ def told(receiver="generic", **fields):
     row = Notification(
         number=1, target=url, what="failed", tenant="t", job="nightly_sync", owner="billing",
         runbook_url="https://wiki.test/sync", wall_ms=SENDER.wall_ms, since_ms=SENDER.wall_ms, due_ms=SENDER.wall_ms,
-        error="the ledger answers 503",
+        error="LedgerError: it answers 503",
     )  # fmt: skip
     return replace(row, **fields)
 
@@ -35,7 +35,8 @@ def told(receiver="generic", **fields):
 def test_chat_message_has_cause_owner_and_links(chat):
     message = render([told(chat)], SENDER)
     text, links = CHATS[chat](message.body)
-    assert text.strip() == "Job t/nightly_sync failed: the ledger answers 503. Owner: billing. Time: 08:00 UTC."
+    assert "Job t/nightly_sync failed: LedgerError. Owner: billing. Time: 08:00 UTC." in text
+    assert "tenure explain t/nightly_sync 2027-01-15T08:00:00Z" in text
     assert links == ["https://wiki.test/sync", "https://tenure.test/#/occurrence/t/nightly_sync/1800000000000/0"]
     assert not message.signed
 
@@ -101,7 +102,7 @@ def test_generic_format_escapes_slack_markup_in_text_but_not_in_data():
 
 
 RECEIVERS = ["generic", *CHATS, "pagerduty", "alertmanager"]
-# Each error, and what a receiver gets.
+# Each error, and what a target job gets.
 LEAKS = {
     "401 for url 'https://ann:S3CRET@api.test/v1?key=S3CRET'": "401 for url 'api.test'",
     "GET https://api.test:8443/hooks/S3CRET?code=S3CRET#S3CRET: timeout": "GET api.test:8443: timeout",
@@ -133,7 +134,7 @@ LEAKS = {
 
 
 def read_error(error):
-    return json.loads(render([told(error=error)], SENDER).body)["data"]["error"]
+    return json.loads(render([told(error=error, target="escalate")], SENDER).body)["data"]["error"]
 
 
 @pytest.mark.parametrize("error", LEAKS, ids=lambda error: error[:30])
@@ -256,6 +257,44 @@ def test_command_keeps_a_plain_name_and_omits_markup(chat):
 
 def test_money_is_rounded_only_in_tenures_own_text():
     reason = "budget: b has $0.012345 left of $1, this run needs about $0.175675"
-    event = json.loads(render([told(what=kinds.HELD, reason=reason, error="fee $0.123456")], SENDER).body)
+    event = json.loads(render([told(what=kinds.HELD, reason=reason, error="fee $0.123456", target="job")], SENDER).body)
     assert "has $0.0123 left of $1, this run needs about $0.176: fee $0.123456" in event["text"]
     assert event["data"]["reason"] == reason
+
+
+UNMASKABLE = {
+    "ValidationError: 1 error for Settings\n  Input should be a URL [input_value='S3CRET']": "ValidationError",
+    "InvalidHeader: Invalid character in header value: 'S3CRET\\n'": "InvalidHeader",
+    "CalledProcessError: Command '['tool', '-password', 'S3CRET']' returned 1": "CalledProcessError",
+    "S3Error: no S3CRET": "S3Error",
+    "S3CRET: rejected": "Error",
+    "aS3CRET": "Error",
+}
+
+
+@pytest.mark.parametrize("error", UNMASKABLE, ids=UNMASKABLE.values())
+def test_error_leaves_only_as_class_and_place(error):
+    facts = json.dumps({"place": "shop/sync.py:17"}).encode()
+    event = json.loads(render([told(error=error, facts=facts)], SENDER).body)
+    assert event["data"]["error"] == f"{UNMASKABLE[error]} at shop/sync.py:17"
+    assert "tenure explain t/nightly_sync" in event["text"]
+    assert "place" not in event["data"]
+
+
+@pytest.mark.parametrize("receiver", RECEIVERS)
+@pytest.mark.parametrize(
+    "reason",
+    [
+        "",
+        "paused: it failed 3 times in a row, the last time with: {}",
+        "limit: api: held by shop on vm: {}",
+        "starting_deadline: limit api: held by shop on vm: {}",
+        "overlap: occurrences are dropped while another one only waits (limit api: held by shop: {})",
+    ],
+)
+def test_no_message_quotes_an_error(receiver, reason):
+    for error in UNMASKABLE:
+        for about in ({"what": kinds.HELD}, {"what": kinds.FAILING, "job": "", "election": "e"}):
+            body = render([told(receiver, reason=reason.format(error), error=error, **about)], SENDER).body
+            assert b"CRET" not in body
+            assert b"Details: " in body

@@ -9,19 +9,12 @@ from __future__ import annotations
 import os
 import re
 
+from sidecar.text.frozen.stored import split_agent_text
 from sidecar.text.redacted import HIDDEN
 
 _OPEN, _MIDDLE, _CLOSE = (f"<{os.urandom(12).hex()}>" for _ in range(3))
 # If a sentence was truncated inside a secret, the secret extends to its end.
 _MARKED = re.compile(f"{_OPEN}(.*?){_MIDDLE}(.*?)(?:{_CLOSE}|\\Z)", re.DOTALL)
-# The state machine stores three kinds of reasons that end with an agent's text. All releases write the same bytes, and
-# old data keeps them, so these reasons are marked when they are read.
-_BEFORE_AGENT_TEXT = re.compile(
-    r"it failed \d+ times in a row, the last time with: "  # an automatic pause
-    r"|(?:starting_deadline: )?limit .*?: held by .*?: "  # a wait for a limit that is on hold
-    r"|result_not_kept: ",
-    re.DOTALL,
-)
 
 
 def secret(text: str, instead: str = HIDDEN) -> str:
@@ -31,11 +24,8 @@ def secret(text: str, instead: str = HIDDEN) -> str:
 
 def mark_stored(reason: str) -> str:
     """Mark the agent's text in a reason that comes from the state machine."""
-    prefix = _BEFORE_AGENT_TEXT.match(reason)
-    if prefix is None:
-        return reason
-    agent_text = reason[prefix.end() :]
-    return prefix.group() + secret(agent_text)
+    own, agent_text = split_agent_text(reason)
+    return own + secret(agent_text)
 
 
 def conceal(sentence: str) -> str:
