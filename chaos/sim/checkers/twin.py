@@ -129,7 +129,7 @@ UNORDERED = {
     "ElectionIndex.troubles[]",
     # Only reads iterate over them.
     "JobRecords.trigger_keys", "JobRecords.trigger_keys[]", "ElectionIndex.led_counts", "ElectionIndex.troubles",
-    "ElectionIndex.troubles[][]",
+    "ElectionIndex.troubles[][]", "KeyAlerts._doubts", "KeyAlerts._doubts[]",
     "Actions._open", "Alerts.by_target", "JobIndex.undone", "Jobs._due_of", "Jobs.expected", "Notifications.outboxes",
     "Occurrences.by_job", "RunCosts._unconfirmed", "RunCosts._unconfirmed[]", "Runs.by_session", "Runs.by_tenant",
 }  # fmt: skip
