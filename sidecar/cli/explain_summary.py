@@ -101,6 +101,8 @@ def _question_lines(question: story_pb2.Question) -> list[str]:
     repeated = (job_pb2.DOUBT_CAUSE_ERROR, job_pb2.DOUBT_CAUSE_CHANGED_CALL, *OF_ONE_CALL)
     if question.entry.doubt_cause in repeated:
         del notes[:1]  # The error, or the earlier call, says the same.
+    if review.has_why(question.entry):
+        notes.append("-o wide names what differs, and the remedy.")
     return [*review.subject_lines(question), *(f"  {display.one_line(each)}" for each in notes)]
 
 

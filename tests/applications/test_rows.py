@@ -53,5 +53,21 @@ def test_loaded_columns_count_only_where_they_cannot_expire(check):
     check("sqlalchemy edited_outside", "succeeded", 1)
 
 
+@both_libraries
+def test_assigned_column_counts(check, library):
+    check(f"{library} assigned_alike", "succeeded", 1)
+    check(f"{library} assigned_otherwise", "held", 1, cause="customer.status")
+
+
+@both_libraries
+def test_approval_shows_and_covers_loaded_columns(check, library):
+    check(f"{library} approved", "succeeded", "saw open", "open")
+    check(f"{library} approved edited", "succeeded", "saw open", "saw edited", "edited")
+
+
+def test_approval_of_an_expired_row_is_asked_once(check):
+    check("sqlalchemy approved expired", "succeeded", "saw None", "open")
+
+
 def test_filling_a_cached_property_is_no_change(check):
     check("django cached", "succeeded")

@@ -520,6 +520,12 @@ describe("identity", { concurrency: true }, () => {
     assert.deepEqual([state, shop.done, context.total], ["succeeded", ["act"], 1.5]);
   });
 
+  test("a new loop's hold advises a field of a list, not the list", async (t) => {
+    const { settings } = await setUp(t, [["email"]]);
+    const serve = (run: Run) => generate({ ...settings, ...withContext({ lines: [{ usd: 20, tier: run.attempt }] }) });
+    assert.match((await runAgain(serve, "held")).error, /new loop.*varies: "context.lines.FIELD".*\. FIELD is/);
+  });
+
   for (const [how, first] of Object.entries({ new: {}, changed: { tier: "free" } })) {
     test(`a ${how} field is named, and varies continues the recorded loop`, async (t) => {
       const { shop, settings } = await setUp(t, [["email"], ["note"]], { "turn 1": [400] });

@@ -109,7 +109,7 @@ function buildFacts(record: Record<string, JsonObject>, known: Known): Facts {
   for (const key of known.leftOut ?? []) facts.leftOut.add(key);
   const requests = known.requests?.map((key) => ({ ...newEntry(key, key), call: key, answered: true }));
   facts.unreachedRequests.expect(requests ?? [], 1);
-  if (known.replacedLoop) facts.replacedLoops.set(2, { agent: known.replacedLoop, other: [], varies: [] });
+  if (known.replacedLoop) facts.replacedLoops.set(2, { agent: known.replacedLoop, other: [], inputs: undefined });
   noteAttempt(facts, known);
   return facts;
 }

@@ -128,6 +128,29 @@ test("a mismatch names the function and the field, but no value", async (t) => {
   assert.doesNotMatch(message, /10:0/);
 });
 
+test("a new payload still matches the keys from before it", async (t) => {
+  const [agent, key] = [newAgent(t), () => t.name];
+  const hook = (_event: { order: number; at: unknown }) => randomUUID();
+  const plain = agent.idempotent(hook, { key });
+  const stated = agent.idempotent(hook, { key, payload: ({ order }) => ({ order }) });
+  const result = await plain({ order: 7, at: 1 });
+  await assert.rejects(plain({ order: 7, at: 2 }), /pass \{ payload \}.*keys stored from then on/);
+  assert.equal(await stated({ order: 7, at: 1 }), result);
+  const expected = { name: "RecordMismatch", message: /prefix\. A new or changed payload applies only/ };
+  for (const other of [{ at: 2 }, { order: 8 }, { at: new WeakMap() }]) {
+    await assert.rejects(stated({ order: 7, at: 1, ...other }), expected);
+  }
+});
+
+test("a stated payload is not taken for the arguments", async (t) => {
+  const agent = newAgent(t);
+  const pay = (_order: { usd: number }) => "paid";
+  const atRate = (rate: number) =>
+    agent.idempotent(pay, { key: () => t.name, payload: (it) => ({ usd: it.usd * rate }) });
+  await atRate(1)({ usd: 20 });
+  await assert.rejects(atRate(2)({ usd: 20 }), RecordMismatch);
+});
+
 test("a key answers no call that has captured other data", async (t) => {
   const agent = newAgent(t);
   const refund = (amount: number) => agent.idempotent(() => `refunded ${amount}`, { key: () => t.name })();

@@ -215,10 +215,18 @@ for (const [kind, collect] of Object.entries(COLLECTIONS)) {
     const { error } = await runAgain((run) => plain(collect({ usd: 20, at: run.attempt })), "held");
     assert.match(error, /\{ varies: "_lines.FIELD" \} to its step or effect\. FIELD is/);
     await runAgain((run) => advised(collect({ usd: 20, at: run.attempt })));
-    await runAgain((run) => advised(collect({ usd: run.attempt, at: run.attempt })), "held");
+    const other = await runAgain((run) => advised(collect({ usd: run.attempt, at: run.attempt })), "held");
+    assert.match(other.error, /varies: \["_lines.at","_lines.FIELD"\]/);
     await runAgain((run) => bare(collect({ usd: 20, at: run.attempt })), "held");
   });
 }
+
+test("a change to a list's item warns against exempting the list", async () => {
+  const mark = (lines: object[]) => void Object.assign(lines[0] ?? {}, { sent: true });
+  const send = effect("send", mark, { key: () => 7 });
+  const { error } = await runAgain(() => send([{ usd: 20 }]), "held");
+  assert.match(error, /if it has an amount, add \.FIELD/);
+});
 
 test("a list without fields is advised by its name", async () => {
   const send = effect("send", (_tags: number[]) => {}, { key: () => 7 });

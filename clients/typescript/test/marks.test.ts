@@ -100,8 +100,38 @@ test("data needs toJSON for #private fields, also those of a subclass", () => {
     }
   }
   assert.throws(() => data(Closed), /Closed has #private fields.*toJSON/);
-  assert.throws(() => digest(new Closed()), /from a toJSON method and add data\(Closed\)/);
+  assert.throws(() => digest(new Closed()), /from its own toJSON method and add data\(Closed\)/);
   assert.throws(() => data({}), /must be a class/);
+});
+
+test("an inherited toJSON does not cover a subclass's #private fields", () => {
+  @data
+  class Entity {
+    #id = 1;
+    toJSON(): object {
+      return { id: this.#id };
+    }
+  }
+  class Plain extends Entity {}
+  assert.equal(digest(new Plain()), digest(new Plain()));
+  for (const Base of [Entity, Array, Map, Set, Date, TypeError] as (new () => object)[]) {
+    class Refund extends Base {
+      #usd = 0;
+      set(usd: number): this {
+        this.#usd = usd;
+        return this;
+      }
+      read(): number {
+        return this.#usd;
+      }
+    }
+    assert.throws(() => digest(new Refund()), /from its own toJSON method and add data\(Refund\)/);
+    assert.throws(() => digest(new (class extends Refund {})()), /its own toJSON/);
+    assert.throws(() => data(Refund), /Refund has #private fields.*its own toJSON/);
+    Object.assign(Refund.prototype, { toJSON: Refund.prototype.read });
+    data(Refund);
+    assert.notEqual(digest(new Refund().set(20)), digest(new Refund().set(50)));
+  }
 });
 
 test("a toJSON method hides no field", () => {

@@ -54,7 +54,7 @@ def question_lines(
 ) -> list[str]:
     """Return the lines about one effect in doubt: the call, what is known about it, and each answer's command."""
     lines = subject_lines(question)
-    if _is_held_before_start(question.entry) and question.entry.error:  # It names what differs, and the remedy.
+    if has_why(question.entry):
         lines.append(label("why") + display.one_line(question.entry.error))
     lines += (f"  {display.one_line(note)}" for note in question.notes)
     for action in question.actions:
@@ -75,6 +75,11 @@ def subject_lines(question: story_pb2.Question) -> list[str]:
         if entry.error:
             lines.append(f"  {format_error(entry)}")
     return lines
+
+
+def has_why(entry: job_pb2.ProgressEntry) -> bool:
+    """Return whether the client has explained a held call, with what differs and the remedy."""
+    return _is_held_before_start(entry) and bool(entry.error)
 
 
 def _is_held_before_start(entry: job_pb2.ProgressEntry) -> bool:

@@ -1,6 +1,7 @@
 """Replays calls that take a customer's row, and prints each case's final state and the customers that were billed."""
 
 import contextvars
+import itertools
 import json
 import uuid
 from types import SimpleNamespace
@@ -102,6 +103,16 @@ def edited_outside(customer, database):
     database.save([customer])
 
 
+def assigning(*statuses):
+    remaining = itertools.cycle(statuses)
+
+    def call(customer, _):
+        customer.status = next(remaining)
+        keyed(customer)
+
+    return call
+
+
 def two_customers_and_amounts(customer, database):
     keyless(customer, 20)
     keyless(customer, 50)
@@ -126,6 +137,8 @@ OTHERS = {
     "list_saved": changing("paid", "shipped", count=2, saved=2),
     "uncommitted": changing("paid", saved=0),
     "list_partly_saved": changing("paid", count=2),
+    "assigned_alike": assigning("gold"),
+    "assigned_otherwise": assigning("gold", "silver"),
     "edited_outside": edited_outside,
     "cached": lambda customer, _: tenure.effect(lambda it: getattr(it, "label", ""), name="label")(customer),
     "two_customers_and_amounts": two_customers_and_amounts,
@@ -154,6 +167,30 @@ def replay(call, open_database, second=1):
     return [ended.state, *billed], ended.error
 
 
+def approve(open_database, *, edits=False, expires=False):
+    """Return the statuses that an approver saw, and the one that was billed. Another writer may edit it meanwhile."""
+    pay = tenure.effect(lambda customer: billed.append(customer.status), name="pay", key=lambda _: 1, approval=True)
+
+    def handler(run):
+        with orm.Session(ENGINE) as session:
+            customer = open_database(session).load(1)
+            if expires and not billed:
+                session.commit()
+            pay(customer)
+
+    def decide(_, arguments):
+        billed.append(f"saw {arguments.get('customer.status')}")
+        if edits:
+            with ENGINE.begin() as other:
+                other.execute(sa.update(Row).values(status="edited"))
+        return True
+
+    billed.clear()
+    Model.objects.update(status="open")
+    ended = testing.run(handler, approve=decide, job=uuid.uuid4().hex)
+    return [ended.state, *billed], ended.error
+
+
 def main():
     with connection.schema_editor() as editor:
         editor.create_model(Model)
@@ -163,6 +200,8 @@ def main():
         for library, each in (("django", with_django), ("sqlalchemy", with_sqlalchemy)):
             seen |= {f"{library} {name}": replay(call, each) for name, call in (PLACES | OTHERS).items()}
             seen |= {f"{library} {name} other": replay(call, each, second=2) for name, call in PLACES.items()}
+            seen |= {f"{library} approved": approve(each), f"{library} approved edited": approve(each, edits=True)}
+        seen["sqlalchemy approved expired"] = approve(with_sqlalchemy, expires=True)
     print("SEEN", json.dumps(seen))
 
 

@@ -194,6 +194,21 @@ async def test_arguments_cannot_pose_as_a_held_turn(terminal):
     assert "The new call has not started" in text
 
 
+async def test_held_call_points_to_its_cause(terminal):
+    send = tenure.effect(lambda text: None, name="send")
+
+    def handler(run):
+        send(run.attempt)
+        fail_first(run)
+
+    async with triggered(terminal.address(), handler) as job:
+        await job.doubt()
+        text = await explain(terminal, job)
+        wide = (await terminal.paste(f"explain {job.name} -o wide")).out
+    assert "-o wide names what differs" in text
+    assert "varies=" in wide
+
+
 async def test_step_ends_the_holds_for_changing_arguments(terminal, mail):
     send = tenure.effect(mail.send)
     deployed = [lambda: uuid.uuid4().hex]

@@ -409,6 +409,30 @@ async def test_counter_warns_at_once_and_payload_exempts_it(sidecar, is_sync, ca
         assert await call(once(shop.charge, payload=lambda order: {"order": order}), 7) == "receipt"
 
 
+@sync_and_async
+async def test_new_payload_still_matches_older_keys(sidecar, is_sync):
+    def hook(order, at):
+        return uuid.uuid4().hex
+
+    async with sharing_a_key(is_sync, sidecar.address) as (once, call):
+        result = await call(once(hook), 7, 1)
+        with pytest.raises(tenure.RecordMismatch, match=r"pass payload=.*keys stored from then on"):
+            await call(once(hook), 7, 2)
+        stated = once(hook, payload=lambda order, at: {"order": order})
+        assert await call(stated, 7, 1) == result
+        for arguments in ((7, 2), (8, 1), (7, object())):
+            with pytest.raises(tenure.RecordMismatch, match="keys stored from then on") as raised:
+                await call(stated, *arguments)
+            assert "payload=" not in str(raised.value)
+
+
+async def test_stated_payload_is_not_taken_for_arguments(sidecar):
+    async with sharing_a_key(False, sidecar.address) as (once, call):
+        await call(once(charge, payload=lambda order: {"order": order}), 7)
+        with pytest.raises(tenure.RecordMismatch):
+            await call(once(charge, payload=lambda order: {"order": order + 1}), 7)
+
+
 class Event(pydantic.BaseModel, extra="allow"):
     order: str
 
@@ -438,7 +462,7 @@ async def test_mismatch_names_the_input_but_no_value(sidecar, is_sync, payload, 
             await call(handle, other)
     name = "event" if payload is None else "payload"
     assert f"{raised.value.facts['key']!r} was used before with another value of {name}{field}. " in str(raised.value)
-    assert "payload=" in str(raised.value) and "shipped" not in str(raised.value)
+    assert ("payload=" in str(raised.value)) == (payload is None) and "shipped" not in str(raised.value)
 
 
 async def test_extra_field_counts_in_a_begun_key(sidecar):

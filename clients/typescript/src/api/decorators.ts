@@ -37,7 +37,7 @@ export function effect<A extends unknown[], T, This = unknown>(
  * Marks a class whose instances say which work a call is, such as an order. As inputs, they are compared whole.
  *
  * Call it with the class, or use it as a class decorator. It also covers subclasses. All own fields count, whatever
- * their names. Nothing can read `#private` fields, so a class that has any needs a `toJSON` method that returns them.
+ * their names. Nothing can read `#private` fields, so a class that has any needs its own `toJSON` that returns them.
  */
 export function data<T extends object>(target: T, _context?: unknown): T {
   return marks().data(target);

@@ -32,6 +32,10 @@ const fingerprints = (): typeof import("../base/inputs/fingerprints.js") =>
 /** The sessions whose cluster takes no long fingerprint. */
 const takesOnlyParts = new WeakSet<Session>();
 
+interface Wanted extends Fingerprint {
+  findDifference(stored: Buffer): Promise<string | undefined>;
+}
+
 export interface IdempotentOptions<A extends unknown[] = never> {
   /** Returns the idempotency key of a call. A later attempt must reach a key from `run.key` before any new effect. */
   key: (...args: A) => string;
@@ -83,7 +87,7 @@ export function idempotent<A extends unknown[], T>(
   const waitMs = toMs(options.wait ?? 0, "wait");
   const retentionMs = options.retention === undefined ? undefined : BigInt(toMs(options.retention, "retention"));
   const ownerLoss = policy.repeat ? OwnerLossPolicy.RETRY : OwnerLossPolicy.UNKNOWN;
-  const { Callee, PARTS_BYTES } = fingerprints();
+  const { Callee, isStated, PARTS_BYTES } = fingerprints();
   const callee = new Callee(fn, agent, options.payload !== undefined);
 
   return marks().resource(async function (this: unknown, ...args: A): Promise<T> {
@@ -94,10 +98,16 @@ export function idempotent<A extends unknown[], T>(
     const caller = currentContext();
     const inputs = caller ? readInRun(caller, read) : read();
     const fingerprint = callee.fingerprint(payload, this, inputs.hasBlobs ? await inputs.withBlobs() : inputs);
+    const findDifference = async (stored: Buffer) => {
+      const difference = callee.findDifference(stored, fingerprint);
+      if (!difference || !callee.unstated || isStated(stored)) return difference;
+      // The key may be older than the option. Inputs that cannot be read match nothing.
+      return compareCall(callee.unstated, stored, this, args).catch(() => difference);
+    };
     const invoke = () => fn.apply(this, args);
     const work = () => currentContext()?.seenStops.call(invoke) ?? invoke();
     const call = (whyStopped?: () => unknown): Promise<T> => {
-      const begin = (place?: Place) => callOnce(key, fingerprint, work, whyStopped, place);
+      const begin = (place?: Place) => callOnce(key, { ...fingerprint, findDifference }, work, whyStopped, place);
       const run = jobs.loaded?.findRunOfKey(connection, key);
       return run ? durable().followPath(run, key, fn.name || "idempotent", begin) : begin();
     };
@@ -106,7 +116,7 @@ export function idempotent<A extends unknown[], T>(
 
   async function callOnce(
     key: string,
-    own: Fingerprint,
+    own: Wanted,
     work: () => T | PromiseLike<T>,
     whyStopped?: () => unknown,
     place?: Place,
@@ -175,17 +185,27 @@ function readInRun<T>(run: RunContext, read: () => T): T {
  * Returns the record's fingerprint if it stands for the same work, and otherwise throws `RecordMismatch`.
  * The cluster compares all bytes, although some parts may differ.
  */
-async function findMatching(session: Session, key: string, callee: Callee, own: Fingerprint) {
+async function findMatching(session: Session, key: string, callee: Callee, own: Wanted) {
   const found = await session.call("getRecord", { key }).catch((error: unknown) => {
     if (!(error instanceof NotFound)) throw error;
   });
   const stored = found?.record?.fingerprint;
-  const difference = stored ? callee.findDifference(Buffer.from(stored), own) : "for other work";
+  const difference = stored ? await own.findDifference(Buffer.from(stored)) : "for other work";
   if (!difference) return stored;
+  const remedy = callee.unstated
+    ? "A new or changed payload applies only to the keys stored from then on"
+    : "Only if it is the same work, pass { payload } a function that returns only the data that must be equal. That helps the keys stored from then on";
   const message =
     `${callee.label} was not called, because the key ${quoted(key)} was used before ${difference}. Give each piece of ` +
-    "work its own key, as with a prefix. Only if it is the same work, pass { payload } a function that returns only the data that must be equal";
+    `work its own key, as with a prefix. ${remedy}`;
   throw new RecordMismatch(message, { reason: "RECORD_MISMATCH", facts: { key } });
+}
+
+async function compareCall(callee: Callee, stored: Buffer, self: unknown, args: unknown[]) {
+  const payload = defaultPayload(args);
+  const inputs = callee.read(payload, self, args);
+  const own = callee.fingerprint(payload, self, inputs.hasBlobs ? await inputs.withBlobs() : inputs);
+  return callee.findDifference(stored, own);
 }
 
 function choosePolicy<A extends unknown[]>(options: IdempotentOptions<A>): Policy {

@@ -1,7 +1,7 @@
 /** The explanations that people read for the holds of decisions.ts. */
 
 import type { Record } from "../base/generated/tenure/v1/dedup_pb.js";
-import { enclosingIds, type Facts, type Named, type NewLoop, show } from "./facts.js";
+import { type AdvisedInputs, enclosingIds, type Facts, type Named, type NewLoop, show } from "./facts.js";
 import type { Stop } from "./journal/entries.js";
 
 const AFTER_LOSS = "a step has lost its result";
@@ -13,12 +13,6 @@ const WHICH_FIELD = ". FIELD is the one that may differ. Without it, no other fi
 export const REPEATED_TOOL =
   "If a model may call this tool twice, pass the tool call's ID to an effect without a key, or leave the tool unwrapped and use the adapter's oneWrite: docs/guide/agent-loops.md#a-tool-that-is-called-twice";
 
-/** What advice needs to know about the inputs of a call or a loop. */
-export interface AdvisedInputs {
-  readonly varies: readonly string[];
-  hasFields(name: string): boolean;
-}
-
 export function explainOtherInputs(
   facts: Facts,
   call: Named,
@@ -26,14 +20,18 @@ export function explainOtherInputs(
   inputs?: AdvisedInputs,
   owner?: string,
 ): string {
-  // One digest for many fields does not show which of them differs.
-  const paths = names.map((each) => (inputs?.hasFields(each) ? `${each}.FIELD` : each));
-  const whichField = paths.some((each) => !names.includes(each)) ? WHICH_FIELD : "";
+  const [paths, whichField] = nameFields(names, inputs);
   const problem = `${show(call)} has a stored outcome for another value of ${names.join(", ")}`;
   const advice = facts.oversizedRepeat
     ? `Also, ${facts.oversizedRepeat}`
     : `If that may differ, ${adviseVaries(paths, inputs?.varies, owner)}${whichField}`;
   return `${problem}, so that outcome may belong to other work. ${advice}`;
+}
+
+/** Returns the paths to advise, and any sentences about them. One digest does not show which of its fields differs. */
+function nameFields(names: string[], inputs?: AdvisedInputs): [string[], string] {
+  const paths = names.map((each) => (inputs?.hasFields(each) ? `${each}.FIELD` : each));
+  return [paths, paths.some((each) => !names.includes(each)) ? WHICH_FIELD : ""];
 }
 
 /** Returns the complete option, with the names that it already has. */
@@ -128,10 +126,11 @@ function adviseNewLoop({ newLoop }: Facts, record: Record): string {
   return `The agent ${JSON.stringify(agent)} has started a new loop, because ${cause}. ${adviseLoop(newLoop)}`;
 }
 
-function adviseLoop({ other, varies }: NewLoop): string {
-  const option = other.length ? adviseVaries(other, varies, "adapter") : "name it in the adapter's { varies }";
+function adviseLoop({ other, inputs }: NewLoop): string {
+  const [paths, whichField] = nameFields(other, inputs);
+  const option = other.length ? adviseVaries(paths, inputs?.varies, "adapter") : "name it in the adapter's { varies }";
   const remedy = `If a field says nothing about the work, ${option}, which continues the recorded loop`;
-  return `${remedy}. The adapter's { key } prevents this for the loops that start later`;
+  return `${remedy}${whichField}. The adapter's { key } prevents this for the loops that start later`;
 }
 
 export function explainLoss(facts: Facts, record: Record): string {

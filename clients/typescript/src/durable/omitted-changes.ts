@@ -34,6 +34,9 @@ export function holdUnlessAccepted(state: RunState, about: Named, why: string): 
   return holdPath(state, about, why, "state").then((error) => Promise.reject(error));
 }
 
+const NARROW_NAME =
+  ". Nothing inside such a name is compared, so if it has an amount, add .FIELD for the changed field";
+
 interface Subject {
   about: Named;
   caller: Caller;
@@ -112,7 +115,8 @@ export class OmittedChanges {
       ADVISED_MAX,
     );
     const advice = names.length ? `. If the change does not matter, ${adviseVaries(names, inputs?.varies)}` : "";
-    return `${this.call.about.name} ${explain(fields, consequence + advice, this.#whyLost)}`;
+    const caution = names.some((each) => inputs?.hasFields(each)) ? NARROW_NAME : "";
+    return `${this.call.about.name} ${explain(fields, consequence + advice + caution, this.#whyLost)}`;
   }
 
   /** Returns the stored changes of a call that has no loop's context, or "" if there are none. */

@@ -120,23 +120,26 @@ class Approval:
         """Return the call's approval key, the inputs to show as they are now, and the verdict about them, if any."""
         effect = self._call.key
         named, instance = self._arguments()
-        further, whole = self._read_inputs(named)
+        further, wholes = self._read_inputs(named)
         plain = {name: each for name, each in named.items() if name not in further}
-        if whole:
+        if wholes:
             # Only the second part depends on more than plain arguments (`_check_self_is_stable`).
-            key = f"{digest([effect, plain])[:KEY_PART_DIGITS]}.{whole[1:KEY_PART_DIGITS]}"
+            keys = [f"{digest([effect, plain])[:KEY_PART_DIGITS]}.{each[1:KEY_PART_DIGITS]}" for each in wholes]
         else:
-            key = digest([effect, named])
-        verdict = self._state.decisions.get(key)
-        if verdict is None and whole:
+            keys = [digest([effect, named])]
+        verdict = next(filter(None, map(self._state.decisions.get, keys)), None)
+        if verdict is None and wholes:
             with suppress(TypeError, ValueError, RecursionError):  # No older release could ask about such arguments.
                 verdict = self._find_older_verdict(named, instance)
-        return _Subject(key, further | plain, verdict)
+        return _Subject(keys[0], further | plain, verdict)
 
-    def _read_inputs(self, named: Mapping[str, object]) -> tuple[dict[str, object], str]:
-        """Return the inputs other than plain arguments, and a digest of all, if there are any such inputs."""
+    def _read_inputs(self, named: Mapping[str, object]) -> tuple[dict[str, object], list[str]]:
+        """Return the inputs other than plain arguments, and two digests of all, if there are any such inputs.
+
+        The second is that of a request that was made while SQLAlchemy's rows were expired.
+        """
         if self._call.inputs is None:
-            return {}, ""
+            return {}, []
         sources = self._call.inputs.sources
         # An approval covers the exact arguments, whatever may differ once the effect has happened.
         varies = [name for name in sources.varies if not is_within(name, named)]
@@ -146,14 +149,16 @@ class Approval:
             raise TypeError(f"{', '.join(reader.undeclared)} is neither data nor a resource")
         further = {name: each for name, each in copy.items() if name not in named or not can_digest(named[name])}
         if not further and not has_objects(copy):
-            return {}, ""
-        columns = {name: next(iter(it.values())) if len(it) == 1 else it for name, it in reader.columns.items()}
+            return {}, []
+        while_expired = digest_copy([copy, _list_columns(reader)])
+        reader.add_loaded_columns()
+        columns = _list_columns(reader)
         # The variables of a function from before the run are like constants of its code, which nobody is shown.
         constants = [name for name, each in sources.captured.items() if each.first and name not in named]
         inputs = ((name, each) for name, each in (further | columns).items() if name not in constants)
         shown = {name: show_copy(each, hides_private=True) for name, each in inputs}
         shown = {name: each for name, each in shown.items() if name in named or each not in (None, {})}
-        return shown, digest_copy([copy, columns])
+        return shown, [digest_copy([copy, columns]), while_expired]
 
     def _find_older_verdict(self, named: Mapping[str, object], instance: object) -> job_pb2.ActionDecision | None:
         """Return the verdict about a request for this call that an older release has made under another key."""
@@ -213,6 +218,10 @@ class Approval:
                     "Put its request or command into an effect or a step of its own"
                 )
                 raise self._state.reject(errors.InvalidArgument(message))
+
+
+def _list_columns(reader: Reader) -> dict[str, object]:
+    return {name: next(iter(each.values())) if len(each) == 1 else each for name, each in reader.columns.items()}
 
 
 def _rejection(call: Call, verdict: job_pb2.ActionDecision) -> errors.ApprovalRejected:

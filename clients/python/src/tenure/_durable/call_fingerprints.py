@@ -29,6 +29,11 @@ _PYTHON = b"\xf7\x02p"
 _TYPESCRIPT = b"\xf7\x02t"
 _SIZES = (PAYLOAD_BYTES, len(MARKER), 8, len(_PYTHON), 3, 3, 3, 4, BYTES_MAX)
 _OLDER_PART_BYTES = 8
+_PASS_PAYLOAD = (
+    "Only if it is the same work, pass payload= a function that returns the arguments that must be equal, by name. "
+    "That helps the keys stored from then on"
+)
+_HAS_PAYLOAD = "A new or changed payload applies only to the keys stored from then on"
 # A deploy can change a definition. It thus tells two functions apart only if this process has both.
 _definitions: set[bytes] = set()
 
@@ -52,8 +57,8 @@ class _Parts(NamedTuple):
 class Callee:
     """An idempotent function of an agent. ``agent`` is empty if its name is not the same in every process."""
 
-    def __init__(self, function: Callable[..., Any], agent: str, *, is_stated: bool) -> None:
-        self._frozen = None if is_stated or find_run() else FrozenVariables(function, ())
+    def __init__(self, function: Callable[..., Any], agent: str) -> None:
+        self._frozen = None if find_run() else FrozenVariables(function, ())
         self.function = function
         self.agent = shorten(agent, AGENT_BYTES_MAX).replace("\0", "")
         self._inner = inner = inspect.unwrap(function.func if isinstance(function, functools.partial) else function)
@@ -83,6 +88,8 @@ class CallFingerprint(Fingerprint):
     _callee: Callee
     inputs: Inputs
     _payload: object
+    # With ``payload=``, returns the fingerprint of the same call without it, or None if its inputs cannot be read.
+    read_unstated: Callable[[], CallFingerprint | None] | None = None
 
     @classmethod
     def of(cls, callee: Callee, inputs: Inputs, payload: object, *, is_stated: bool) -> CallFingerprint:
@@ -104,10 +111,14 @@ class CallFingerprint(Fingerprint):
 
     def explain_difference(self, key: str, stored: bytes) -> str:
         problem = self._find_difference(stored)
+        remedy = _PASS_PAYLOAD if self.read_unstated is None else _HAS_PAYLOAD
+        other = _Parts.split(stored)
+        was_stated = other.marker == MARKER and not any(other.name + other.code + other.definition)
+        if problem and not was_stated and self.read_unstated and (unstated := self.read_unstated()):
+            problem = unstated._find_difference(stored)  # The key may be older than the option.
         return problem and (
             f"{self._callee.path} was not called, because the key {key!r} was used before {problem}. Give each piece "
-            "of work its own key, as with a prefix. Only if it is the same work, pass payload= a function that returns "
-            "the arguments that must be equal, by name"
+            f"of work its own key, as with a prefix. {remedy}"
         )
 
     def _find_difference(self, stored: bytes) -> str:

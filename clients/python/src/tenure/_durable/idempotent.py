@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextvars
 import functools
 import inspect
 from collections.abc import Awaitable, Callable, Coroutine, Iterator
@@ -87,7 +88,7 @@ class Idempotency:
     ) -> Callable[P, Coroutine[Any, Any, Any]]:
         """Wrap ``function`` in a coroutine function that takes effect once per key."""
         options = self._adapt_to(function)
-        callee = Callee(function, self._agent, is_stated=self._payload is not None)
+        callee = Callee(function, self._agent)
 
         @functools.wraps(function)
         async def once(*args: P.args, **kwargs: P.kwargs) -> Any:
@@ -104,7 +105,7 @@ class Idempotency:
     def decorate_sync(self, begin: Callable[..., SyncBeginResult], function: Callable[P, T]) -> Callable[P, T]:
         """Wrap ``function`` likewise. It runs in the caller's thread, because it may use thread-local state."""
         options = self._adapt_to(function)
-        callee = Callee(function, self._agent, is_stated=self._payload is not None)
+        callee = Callee(function, self._agent)
 
         @functools.wraps(function)
         def once(*args: P.args, **kwargs: P.kwargs) -> T:
@@ -127,13 +128,11 @@ class Idempotency:
 
     def _identify(self, callee: Callee, args: tuple[Any, ...], kwargs: dict[str, Any]) -> tuple[str, CallFingerprint]:
         """Return the key and fingerprint of a call. Call this before the function can modify its arguments."""
-        function = callee.function
         key = self._key(*args, **kwargs)
         if not isinstance(key, str):
             raise TypeError(f"the key of {callee.path} must be a string, not {type(key).__name__}")
         if self._payload is None:
-            sources = _list_sources(function, args, kwargs)
-            sources.captured = callee.read_variables()
+            sources = _list_sources(callee, args, kwargs)
             payload: object = sources.arguments
         else:
             payload = self._payload(*args, **kwargs)
@@ -145,7 +144,10 @@ class Idempotency:
             if (run := find_run()) is not None:
                 run.rejections.setdefault("", error)
             raise
-        return key, CallFingerprint.of(callee, inputs, payload, is_stated=self._payload is not None)
+        hashed = CallFingerprint.of(callee, inputs, payload, is_stated=self._payload is not None)
+        if self._payload is not None:  # A lazy object needs the caller's context.
+            hashed.read_unstated = functools.partial(contextvars.copy_context().run, _read_call, callee, args, kwargs)
+        return key, hashed
 
     async def _perform(
         self, driver: Driver, options: EffectOptions, begun: Attempt | SyncAttempt, function: functools.partial[Any]
@@ -162,12 +164,23 @@ class Idempotency:
             idempotent_call.reset(token)
 
 
-def _list_sources(function: Callable[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any]) -> Sources:
-    bound = inspect.signature(function).bind(*args, **kwargs)
+def _read_call(callee: Callee, args: tuple[Any, ...], kwargs: dict[str, Any]) -> CallFingerprint | None:
+    try:
+        inputs = Inputs(_list_sources(callee, args, kwargs), names_max=NAMES_MAX)
+    except (TypeError, ValueError):  # The function has no signature, or the arguments do not fit it.
+        return None
+    if inputs.reader.undeclared:
+        return None
+    return CallFingerprint.of(callee, inputs, inputs.sources.arguments, is_stated=False)
+
+
+def _list_sources(callee: Callee, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Sources:
+    bound = inspect.signature(callee.function).bind(*args, **kwargs)
     passed = set(bound.arguments)
     bound.apply_defaults()
     instance = bound.arguments.pop("self") if next(iter(bound.arguments), "") == "self" else None
-    return Sources(bound.arguments, find_instance(function, instance), defaults=bound.arguments.keys() - passed)
+    instance = find_instance(callee.function, instance)
+    return Sources(bound.arguments, instance, callee.read_variables(), defaults=bound.arguments.keys() - passed)
 
 
 @contextmanager

@@ -57,6 +57,8 @@ export class Callee {
   /** The parts from the marker to the definition. */
   readonly #identity: string;
   readonly #source: string;
+  /** The same function without its option `payload`, if it has that. */
+  readonly unstated: Callee | undefined;
 
   constructor(
     fn: (...args: never) => unknown,
@@ -69,6 +71,7 @@ export class Callee {
     this.#options = { failure: `${this.label} was not called`, varies: [], advise: () => remedy };
     this.#source = sourceOf(fn);
     this.#callable = hasPayload ? undefined : new Callable(fn, this.#options.failure, [], () => remedy);
+    this.unstated = hasPayload ? new Callee(fn, agent, false) : undefined;
     this.#identity = MARKER + zeros(8) + MAGIC + zeros(9);
     if (!this.#callable) return;
     // TypeScript's `sendMail` may share a key with Python's `send_mail`.
@@ -126,6 +129,12 @@ export class Callee {
     if (names.length) return `with another value of ${names.join(", ")}`;
     return otherPayload ?? "with another object or other captured variables";
   }
+}
+
+/** Returns whether a stored call is known to have stated its payload. */
+export function isStated(stored: Buffer): boolean {
+  const { marker, name, code, definition } = split(stored);
+  return marker === MARKER && !isSet(name + code + definition);
 }
 
 function split(bytes: Buffer): Record<keyof typeof PARTS, string> {

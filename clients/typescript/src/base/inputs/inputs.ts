@@ -243,7 +243,7 @@ function explain(error: unknown, name: string): string {
   const isRuntimeClass = !prototype || Reflect.get(globalThis, className) === prototype.constructor;
   let ifData = `add data(${className})`;
   if (isRuntimeClass) ifData = "pass its plain data instead";
-  else if (!canBeData(prototype)) ifData = `return its #private fields from a toJSON method and ${ifData}`;
+  else if (!canBeData(prototype)) ifData = `return its #private fields from its own toJSON method and ${ifData}`;
   const problem = `nothing says whether to compare ${name} (${className})`;
   return `${problem}. If a replay must have the same values there, ${ifData}. ${ifResource}(${className})`;
 }

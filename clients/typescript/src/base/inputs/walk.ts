@@ -16,7 +16,7 @@ import { isPlainObject, typeName } from "../codec/json.js";
 import { shortHash } from "../codec/keys.js";
 import { flattenQueryResult } from "../codec/query-results.js";
 import { Closure, isArrow, readClosure, usesThis, type Variable } from "./closures.js";
-import { canBeData, findMark, hasHiddenState } from "./marks.js";
+import { canBeData, findHiddenState, findMark } from "./marks.js";
 
 /** A longer text is replaced with its hash, so that an object which many others share is written only once. */
 const TEXT_LENGTH_MAX = 200;
@@ -106,11 +106,13 @@ export class Walk {
 
     const standard = this.#readStandard(value, varies);
     const prototype = Object.getPrototypeOf(value);
-    if (standard && !isExtended(value)) return standard;
-    if (!standard && (mark !== "data" || !canBeData(prototype))) return this.#reject(value);
+    const isReadable = standard && !hasPrivateExtension(value);
+    if (isReadable && !isExtended(value)) return standard;
+    if (!isReadable && (mark !== "data" || !canBeData(prototype))) return this.#reject(value);
     const fields = listFields(value);
-    const needsJson = !standard && (!fields.length || hasHiddenState(prototype));
-    const hidden = needsJson ? (value as Date).toJSON?.() : standard;
+    const needsJson = !isReadable && (!fields.length || findHiddenState(prototype));
+    const json = needsJson ? (value as Date).toJSON?.() : undefined;
+    const hidden = standard && needsJson ? [standard, json] : (standard ?? json);
     const all = isPlainObject(hidden) ? listFields(hidden) : [["value", hidden] as Variable];
     // A bundler adds an underscore to the name of a class that refers to itself.
     return this.#readFields(value, typeName(value).replace(/^_/, ""), mergeFields(fields, all), varies);
@@ -227,6 +229,14 @@ function mergeFields(visible: Variable[], hidden: Variable[]): Variable[] {
 function isExtended(value: object): boolean {
   if (Array.isArray(value)) return typeName(value) !== "Array" && Object.keys(value).length > value.length;
   return (types.isSet(value) || types.isMap(value) || types.isNativeError(value)) && Object.keys(value).length > 0;
+}
+
+/** Returns whether the subclass of a collection, an error or a date has added #fields. */
+function hasPrivateExtension(value: object): boolean {
+  const isBuiltIn = [Array.isArray, types.isSet, types.isMap, types.isNativeError, types.isDate].some((is) =>
+    is(value),
+  );
+  return isBuiltIn && findHiddenState(Object.getPrototypeOf(value)) === "private";
 }
 
 export function toBytes(value: ArrayBufferView | ArrayBufferLike): Uint8Array {

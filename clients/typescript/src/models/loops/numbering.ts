@@ -115,7 +115,7 @@ export class Numbering {
 
     const { key, input } = seat;
     const { facts } = this.state;
-    const loop = { agent: this.agent, other: otherValues, varies: inputs?.varies ?? [] };
+    const loop = { agent: this.agent, other: otherValues, inputs };
     if (input?.replaces !== undefined) {
       facts.replacedLoops.set(input.token, { ...loop, other: listOther(this.#seats[input.replaces]) });
     }

@@ -43,6 +43,16 @@ def name_row(value: object) -> dict[str, object] | None:
     return None if key is None else {"$row": repr([type(value).__name__, *map(str, key)])}
 
 
+def list_columns(value: object, *, only_assigned: bool) -> dict[str, object]:
+    """Return the loaded columns of a row, or only those that were assigned and are not flushed yet."""
+    if (state := row_state(value)) is None:
+        return {}
+    columns = state.mapper.column_attrs.keys()
+    names = [name for name in columns if not only_assigned or name in state.committed_state]
+    loaded = state.dict.copy()
+    return {name: loaded[name] for name in names if name in loaded}
+
+
 def check_loadable(value: object, names: Iterable[str]) -> None:
     """Raise NotLoadable if reading these fields of a row would fail. Merely trying can roll back an async session."""
     state = row_state(value)

@@ -5,7 +5,8 @@ Rules
   * A *resource* counts as None, and so does a loop's state, which a replay restores. In an object, a field that is None
     counts as absent, so that a client can be created later.
   * Any other value is *undeclared*.
-  * A saved row counts by its class and primary key. Its loaded columns are kept apart, if they cannot have expired.
+  * A saved row counts by its class and primary key. Its loaded columns are kept apart. Those of SQLAlchemy expire
+    at every commit, so only the unflushed ones count, unless an approval asks for all.
 
 A value's *name* is its path, such as "self.customer.id". The items of a collection have the name of that collection.
 """
@@ -27,7 +28,7 @@ from tenure._inspection.changes.objects import COLLECTIONS
 from tenure._inspection.class_marks import Kind, kind_of
 from tenure._inspection.codec.loaded_classes import derives
 from tenure._inspection.codec.object_state import by_class, has, layout_of
-from tenure._inspection.databases.lazy_values import name_row
+from tenure._inspection.databases.lazy_values import list_columns, name_row
 from tenure._inspection.identity.hashing import FLAT_ITEMS_MIN, copy_flat_dicts
 from tenure._inspection.identity.input_parts import CLASS, TAG, Undeclared, split, split_object
 
@@ -152,6 +153,7 @@ class Reader:
         """Return what stands for a row of SQLAlchemy or Django, or None for any other value."""
         if row := name_row(value):
             self.rows.append((name, value))
+            self._read_mapped_columns(name, value, only_assigned=True)
             return [TAG, "row", row["$row"]]
         if not derives(type(value), "django.db.models.base", "Model"):
             return None
@@ -165,6 +167,19 @@ class Reader:
             if (path := f"{name}.{field}") not in self._varies:
                 self.columns.setdefault(path, {})[f"{fields[CLASS]} {value.pk}"] = self.read(each, path)
         return fields | {"pk": str(value.pk)}
+
+    def add_loaded_columns(self) -> None:
+        for name, row in list(self.rows):
+            self._read_mapped_columns(name, row, only_assigned=False)
+
+    def _read_mapped_columns(self, name: str, row: object, *, only_assigned: bool) -> None:
+        """Read the columns of a SQLAlchemy row. It needs no mark, so a column with an undeclared value is left out."""
+        for field, each in list_columns(row, only_assigned=only_assigned).items():
+            path = f"{name}.{field}"
+            reader = Reader(self._varies)
+            copy = reader.read(_simplify_column(each), path)
+            if path not in self._varies and not reader.undeclared:
+                self.columns.setdefault(path, {})[str((name_row(row) or {})["$row"])] = copy
 
 
 def _is_resource(value: Any) -> bool:
