@@ -105,10 +105,12 @@ class HistoryReads(CoordinatorReads):
         notable: bool = False,
         since_ms: int = 0,
         step: int = STEP,
+        group: str = "",
     ) -> Iterator[Listed]:
         """Yield a job's occurrences, latest due time first, with the brief for a sealed one. ``before`` is exclusive.
 
         With ``notable``, it leaves out plain successes at no cost. It may end at the due time ``since_ms``.
+        With ``group``, it leaves out the sealed triggers of other groups.
         """
         live = self.walk_live(tenant, job, before, held=held, notable=notable)
         history = self._occurrences.sealed.get((tenant, job))
@@ -120,7 +122,9 @@ class HistoryReads(CoordinatorReads):
                 live = heapq.merge([row], live, key=_position_of, reverse=True)
                 break
             yield row
-        sealed: Iterator[Listed] = self._walk_sealed(tenant, job, before, notable=notable, since_ms=since_ms, step=step)
+        sealed: Iterator[Listed] = self._walk_sealed(
+            tenant, job, before, notable=notable, since_ms=since_ms, step=step, group=group
+        )
         yield from heapq.merge(live, sealed, key=_position_of, reverse=True)
 
     def walk_live(
@@ -130,11 +134,19 @@ class HistoryReads(CoordinatorReads):
         return map(self._occurrences.as_swept, rows) if self.has_sweep(tenant, job) else rows
 
     def _walk_sealed(
-        self, tenant: str, job: str, before: Position | None, *, since_ms: int, notable: bool = False, step: int = STEP
+        self,
+        tenant: str,
+        job: str,
+        before: Position | None,
+        *,
+        since_ms: int,
+        notable: bool = False,
+        step: int = STEP,
+        group: str = "",
     ) -> Iterator[Brief]:
         history = self._occurrences.sealed.get((tenant, job))
         if history is not None and history.counts and history.newest[0] >= since_ms:
-            span = bundles.due_span(tenant, job, before, since_ms, notable=notable)
+            span = bundles.due_span(tenant, job, before, since_ms, notable=notable, trigger_group=group)
             briefs = (bundles.read_brief(row.body) for row in self._occurrences.get_view().scan(span, step))
             yield from (each for each in briefs if _position_of(each) != before)
 

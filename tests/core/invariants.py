@@ -30,7 +30,7 @@ def check_identity(row: Occurrence) -> None:
 
 
 def check_request(row: Occurrence) -> None:
-    if row.despite_pause or row.traceparent or row.key_words:
+    if row.despite_pause or row.traceparent or row.key_words or row.group:
         assert row.origin is Origin.TRIGGER, row
     if row.triggered_by or row.by_operator:
         assert row.sequence, row
@@ -51,6 +51,8 @@ def check_state(row: Occurrence, machine: Machine) -> None:
 def check_waiting(row: Occurrence) -> None:
     if row.parked:
         assert row.state is OccurrenceState.PENDING, row
+    if row.behind:
+        assert row.group and row.state in WAITING, row
     if row.wait is not None:
         assert row.waited, row
     if row.waited:
@@ -94,7 +96,8 @@ def check_outcome(row: Occurrence) -> None:
     else:
         assert row.ended_ms == row.ended_wall_ms == row.expires_ms == 0, row
     if row.held:
-        assert row.state is OccurrenceState.UNKNOWN, row
+        stops_group = row.group and row.state in ENDED and row.state is not OccurrenceState.SUCCEEDED
+        assert row.state is OccurrenceState.UNKNOWN or stops_group, row
     if row.surplus:
         assert row.origin is Origin.TRIGGER and row.state in ENDED and not row.held, row
         assert not row.has_undone_payload, row

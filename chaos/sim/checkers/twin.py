@@ -110,6 +110,7 @@ UNORDERED = {
     "Budgets._spent_from", "Coverage._terms", "References._names", "References._users", "Notifications._by_topic",
     "Occurrences._attached", "Requests._quoting", "Family._failures",
     "SealedScopes._by_name", "SealedScopes._by_name[]", "EffectSpace._of_jobs",
+    "GroupQueues.active", "GroupQueues.queues",
     # Commands sort or count their entries, or take an extreme without ties.
     "Backlog.groups", "CallLog._used", "Claims._by_scope[]", "Definitions._waiting", "EventHistory._evicted",
     "EventHistory._older", "JobIndex.counted", "JobIndex.special", "Leases._queues", "Leases.held[]",
@@ -310,10 +311,11 @@ def list_unblocked(machine: Machine) -> Iterator[Occurrence]:
     occurrences = machine._occurrences
     for key in occurrences.ready_order:
         index = occurrences.by_job[key]
-        for (retrying, _), positions in index.ready.items():
-            if occurrences.may_start(index, retrying):
-                _, _, due_ms, sequence = positions[0]
-                yield occurrences.table[(*key, due_ms, sequence)]
+        for positions in index.ready.values():
+            _, _, due_ms, sequence = positions[0]
+            row = occurrences.table[(*key, due_ms, sequence)]
+            if occurrences.may_start(index, row):
+                yield row
 
 
 def _has_free_worker(machine: Machine, row: Occurrence) -> bool:

@@ -73,6 +73,7 @@ class Brief(msgspec.Struct, frozen=True, array_like=True, gc=False):
     ended_wall_ms: int
     expires_ms: int
     key_words: bytes
+    group: str
     is_plain_success: bool
     is_rejected: bool
     notices: tuple[int, ...]  # of its calls
@@ -161,6 +162,7 @@ def list_index_keys(row: Occurrence) -> list[bytes]:
     return [
         _start("j", row.tenant, row.job) + position,
         _start("t", row.tenant) + position + row.job.encode(),
+        *([_start("g", row.tenant, row.job, row.group) + position] if row.group else []),
         shelf_span((row.tenant, row.job), shelf_of(row)).start + _rising(row.ended_ms, row.due_ms, row.sequence),
         *(run_key(row.tenant, run) for run in dict.fromkeys(entry.run for entry in row.steps) if run),
     ]
@@ -181,9 +183,13 @@ def shelf_span(job: Key, shelf: Shelf) -> Span:
     return Span(start, start + _END)
 
 
-def due_span(tenant: str, job: str, latest: Position | None, since_ms: int, *, notable: bool) -> Span:
+def due_span(
+    tenant: str, job: str, latest: Position | None, since_ms: int, *, notable: bool, trigger_group: str = ""
+) -> Span:
     """Return the span of a job's briefs, or with "" of a tenant's, from ``latest`` back to the due time given."""
     start = _start("j", tenant, job) if job else _start("t", tenant)
+    if trigger_group:
+        start = _start("g", tenant, job, trigger_group)
     stop = start + _falling(max(0, since_ms), 0) + _END
     if latest is None:
         return Span(start, stop, notable)

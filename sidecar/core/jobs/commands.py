@@ -288,6 +288,8 @@ class TriggerJob(Command, frozen=True, tag=45):
     follow_up: Annotated[bool, Since(Feature.FOLLOW_UPS)] = False
     # How long ``key`` is kept. 0 means the default.
     retention_ms: Annotated[int, Since(Feature.LASTING_KEYS), Bound(0, bounds.RETENTION_MAX_MS)] = 0
+    # The triggers of one group run one at a time, in order (trigger_groups.py).
+    group: Annotated[str, Since(Feature.ORDERED_GROUPS), Bound(0, bounds.NAME_BYTES_MAX)] = ""
 
     def normalized(self) -> Self:
         return replace(self, for_fleet=False, key_words=b"", follow_up=False)

@@ -1,4 +1,4 @@
-"""Holds: how an UNKNOWN occurrence gets an outcome or another attempt, and how failed work is given up.
+"""Holds: how a held or UNKNOWN occurrence gets an outcome or another attempt, and how failed work is given up.
 
 Rules
   * An operator can resolve an unknown outcome, or retry the occurrence unless a kill switch covers the job. The command
@@ -6,6 +6,7 @@ Rules
     repeats.py, and itself confirms that an at-most-once handler may start again.
   * Resolving a failed or missed occurrence as failed gives it up. It keeps its state, error, payload and end time, but
     no longer needs attention, or counts among the job's failed triggers.
+  * An occurrence that stops its group (trigger_groups.py) is resolved like an unknown one, whatever its outcome.
   * An effect is in doubt if nobody knows whether it happened. An occurrence that is held for such effects continues
     automatically once all of them are resolved. If the occurrence was cancelled or its job was deleted, or if
     repeats.py finds an obstacle, it ends as cancelled instead.
@@ -68,7 +69,8 @@ class Holds(Part):
             return Done(revision=self._give_up(replace(row, reason=ended_for), command))
         retry = command.resolution is OccurrenceResolution.RETRY
         state = OccurrenceState.RETRYING if retry else OccurrenceState[command.resolution.name]
-        row = replace(row, result=command.result, error=command.error)
+        keeps_error = state is row.state and not command.error  # A failure that stopped its group is given up.
+        row = replace(row, result=command.result, error=row.error if keeps_error else command.error)
         if retry:
             row = row.without_kept_payload(self._jobs.table[row.tenant, row.job].spec)
         self._decline_path_holds(row, command)
@@ -77,7 +79,7 @@ class Holds(Part):
     def _gives_up(self, row: Occurrence, command: ResolveOccurrence) -> bool:
         is_open_failure = row.state in (OccurrenceState.FAILED, OccurrenceState.MISSED) and not row.is_resolved
         as_failed = command.resolution is OccurrenceResolution.FAILED
-        return is_open_failure and as_failed and self._context.has(Feature.SPARED_WORK)
+        return is_open_failure and not row.held and as_failed and self._context.has(Feature.SPARED_WORK)
 
     def _give_up(self, row: Occurrence, command: ResolveOccurrence) -> int:
         facts = {"cause": row.state.name.lower(), "actor": command.actor, "reason": command.reason}
@@ -118,17 +120,17 @@ class Holds(Part):
             self._records.resolve(decision)
 
     def _leave_unknown(self, row: Occurrence, state: OccurrenceState, ended_for: str, actor: str, reason: str) -> int:
-        """Give an occurrence whose outcome is unknown another attempt (RETRYING), or an outcome.
+        """Give a held or unknown occurrence another attempt (RETRYING), or an outcome.
 
         ``ended_for`` becomes the reason of that outcome. ``actor`` and ``reason`` go into the timeline and the event,
         whose revision is returned.
         """
         cause = "retry" if state is OccurrenceState.RETRYING else state.name.lower()
         step = self._occurrences.new_timeline_entry("resolved", row.attempt, cause=cause, actor=actor, reason=reason)
-        row = replace(row, held=False, surplus=False, cancelled_for="", steps=append_to_timeline(row.steps, step))
+        row = replace(row, held=False, surplus=False, resumable=False, cancelled_for="")
+        row = replace(row, steps=append_to_timeline(row.steps, step))
         key = (row.tenant, row.job)
-        # The occurrence no longer counts among the job's unknown outcomes.
-        self._jobs.count(key, OccurrenceState.UNKNOWN.name.lower(), -1)
+        self._jobs.count(key, row.state.name.lower(), -1)  # The occurrence no longer has that outcome.
 
         if state is OccurrenceState.RETRYING:
             self._queue_next_attempt(row)
@@ -188,7 +190,7 @@ class Holds(Part):
 
     def _check_resolution(self, row: Occurrence, command: ResolveOccurrence) -> Rejected | None:
         facts = facts_of(row)
-        if row.state is not OccurrenceState.UNKNOWN and not self._gives_up(row, command):
+        if row.state is not OccurrenceState.UNKNOWN and not row.held and not self._gives_up(row, command):
             message = f"only an unknown outcome can be resolved, and this one is {row.state.name.lower()}"
             return Rejected(reason=Reason.OCCURRENCE_NOT_HELD, message=message, facts=facts)
         if row.attempt != command.attempt:

@@ -103,7 +103,8 @@ STORED_ORDER = (
     "one_shot", "lost_allowance", "deferrals_in_a_row", "triggered_by", "by_operator", "reports_costs",
     "checkpoint_revision", "needs_paths", "asked", "forgotten", "spared", "result_type", "restarts", "restart_series",
     "succeeded_token", "handed_over", "outage_since_ms", "key_words", "capped_by_unconfirmed", "kept_payload",
-    "woken", "rejected_attempt", "is_follow_up", "has_fixed_deadline", "surplus", "stays", "shortage",
+    "woken", "rejected_attempt", "is_follow_up", "has_fixed_deadline", "surplus", "stays", "shortage", "group",
+    "behind",
 )  # fmt: skip
 
 # A field keeps the position that a base class has given it. So ``Occurrence`` can declare its fields in any order.
@@ -134,7 +135,7 @@ class Occurrence(_InStoredOrder, frozen=True, kw_only=True, array_like=True, gc=
     count: int = 1
 
     # ---- request: who asked for the work, and on which terms ---------------------------------------------------------
-    # * Only a trigger has ``despite_pause``, ``traceparent`` or ``key_words``.
+    # * Only a trigger has ``despite_pause``, ``traceparent``, ``key_words`` or a ``group``.
     # * Only a trigger or a backfill has an author, and neither is ever ``one_shot``.
 
     job_revision: int
@@ -155,6 +156,8 @@ class Occurrence(_InStoredOrder, frozen=True, kw_only=True, array_like=True, gc=
     traceparent: Annotated[str, Since(Feature.TRACING)] = ""
     # The hashes of the words in the trigger's key, by which a person can search.
     key_words: Annotated[bytes, Since(Feature.KEY_WORDS)] = b""
+    # The triggers of one group run one at a time, in order (trigger_groups.py).
+    group: Annotated[str, Since(Feature.ORDERED_GROUPS)] = ""
 
     # ---- state: where the occurrence is in its life ------------------------------------------------------------------
     # * A row has a ``run`` exactly while it is RUNNING. That run is active, and is the row's latest attempt.
@@ -166,7 +169,7 @@ class Occurrence(_InStoredOrder, frozen=True, kw_only=True, array_like=True, gc=
     steps: tuple[TimelineEntry, ...] = ()  # the timeline
 
     # ---- waiting: when the next attempt may start --------------------------------------------------------------------
-    # * Only a PENDING row is ``parked``.
+    # * Only a PENDING row is ``parked``. Only a PENDING or RETRYING row with a ``group`` is ``behind``.
     # * A row with a ``wait`` has ``waited``, and a row that has ``waited`` is PENDING or RETRYING.
     # * Only a row that has started is ``woken``. Only a RETRYING row has a ``shortage``.
 
@@ -175,6 +178,8 @@ class Occurrence(_InStoredOrder, frozen=True, kw_only=True, array_like=True, gc=
     start_by_ms: int
     # True while the occurrence waits for a pause or a drain to end. It has no starting deadline meanwhile.
     parked: Annotated[bool, Since(Feature.ACCEPTED_WORK)] = False
+    # True while the occurrence waits for its turn within its group. It has no starting deadline meanwhile.
+    behind: Annotated[bool, Since(Feature.ORDERED_GROUPS)] = False
     # True if the occurrence was queued to wait briefly for the job's previous run to report its end. If no report
     # arrives, the two overlap, and the overlap policy skips this occurrence. See ``without_report_wait``.
     awaits_report: Annotated[bool, Since(Feature.OVERLAP_WAITS)] = False
@@ -244,7 +249,7 @@ class Occurrence(_InStoredOrder, frozen=True, kw_only=True, array_like=True, gc=
 
     # ---- outcome: how and when the occurrence ended ------------------------------------------------------------------
     # * The three times are 0 while the row is unfinished. Afterwards, ``expires_ms`` is later than ``ended_ms``.
-    # * Only an UNKNOWN row is ``held``, and only a held row has ``cancelled_for``.
+    # * A ``held`` row is UNKNOWN, or has a ``group`` and no success. Only a held row has ``cancelled_for``.
     # * Only a trigger that has ended, and is not held, is ``surplus``.
 
     result: bytes = b""
@@ -356,8 +361,8 @@ class Occurrence(_InStoredOrder, frozen=True, kw_only=True, array_like=True, gc=
     @property
     def has_deadline(self) -> bool:
         """True if ``start_by_ms`` is currently enforced."""
-        if self.parked:
-            # A pause suspends the starting deadline, but not the deadline of an approval request.
+        if self.parked or self.behind:
+            # These waits suspend the starting deadline, but not the deadline of an approval request.
             return self.question is not None
         if self.state is OccurrenceState.PENDING:
             return True

@@ -19,7 +19,8 @@ Terms
   * ``question`` is an open approval request (``ApprovalRequest``).
   * A row that ``awaits_actions`` waits for the approval of calls of its last run. It takes none of the job's slots.
   * A ``resumable`` row has ended, and still has the payload and the checkpoint that a retry needs.
-  * ``special`` lists a job's unfinished occurrences, without the triggers and backfills that are merely queued.
+  * ``special`` lists a job's unfinished occurrences, without the triggers and backfills that are merely queued,
+    and without the retries of groups that merely wait.
   * ``progress_key`` identifies an occurrence's steps and effects. A backfill shares it with the scheduled occurrence.
 """
 
@@ -60,6 +61,7 @@ from sidecar.core.jobs.specification import JobSpec
 from sidecar.core.jobs.step_space import Need
 from sidecar.core.jobs.steps import STEPS, Steps, StoredStep
 from sidecar.core.jobs.sweeps import FIRST_ATTEMPTS, SLICE_MS, SWEEPS, WAITING_GROUPS, Backlog, Group, Sweep
+from sidecar.core.jobs.trigger_groups import GroupQueues
 from sidecar.core.jobs.trimmed import Trimmed
 from sidecar.core.jobs.waits import Wait, Waiter
 from sidecar.core.kernel.agenda import Rank
@@ -86,16 +88,16 @@ COLLECTING_COUNT_MIN = 100
 # ---- the index of one job ------------------------------------------------------------------------------------------
 
 Position = tuple[int, int, int, int]  # negated priority, ready_ms, due_ms, sequence; the smallest starts first
-# Each job has four queues of ready occurrences, called lanes. A lane is identified by (is a retry, is a canary).
-Lane = tuple[bool, bool]
+# A job's queues of ready occurrences are called lanes. A lane is identified by (is a retry, is a canary, has a group).
+Lane = tuple[bool, bool, bool]
 
 
 class JobIndex:
     """The indexes over the occurrences of one job. They are derived from the table."""
 
     __slots__ = (
-        "backlog", "counted", "crashed", "held", "held_since", "history", "key", "losing", "notable", "order", "ready",
-        "running", "scheduled", "special", "undone",
+        "backlog", "counted", "crashed", "groups", "held", "held_since", "history", "key", "losing", "notable", "order",
+        "over_budget", "ready", "running", "scheduled", "special", "undone",
     )  # fmt: skip
 
     def __init__(self, key: Key, sweeps: list[Sweep]) -> None:
@@ -112,6 +114,8 @@ class JobIndex:
         self.special: dict[tuple[int, int], None] = {}  # without the rows that a sweep is to end
         self.losing: list[tuple[int, int, int]] = []  # see ``_losing_entry``; sorted
         self.backlog = Backlog(sweeps)
+        self.groups = GroupQueues()
+        self.over_budget: list[tuple[int, int]] = []  # like ``order``, for the rows that ``_speaks_for_queue``
         self.running = 0
         self.ready: dict[Lane, list[Position]] = {}
 
@@ -182,10 +186,12 @@ class OccurrenceTable(Part, ABC):
         # table marks a job whenever one of its rows is stored, becomes ready or goes into a sweep.
         self.changed: dict[Key, None] = {}
         self.without_history: dict[Key, None] = {}
+        self.idle_groups: dict[tuple[Key, str], None] = {}  # those that may be able to advance
         for row in context.stored.rows(OCCURRENCES):
             self.put(row)
             if row.question is not None and self.is_ending(row):
                 self._count_ending_requests((row.tenant, row.job), 1)
+        self.idle_groups.clear()  # The last apply has advanced all that could.
         for history in context.stored.rows(SEALED):
             self.put_sealed((history.tenant, history.job), history)
 
@@ -279,6 +285,17 @@ class OccurrenceTable(Part, ABC):
         """Like ``unfinished``, without the triggers and backfills that are merely queued, which can be thousands."""
         index = self.by_job.get(key)
         return [] if index is None else [self.table[(*key, *position)] for position in sorted(index.special)]
+
+    def oldest_waiting(self, key: Key, kinds: Container[Group]) -> Occurrence | None:
+        """Return the job's oldest row of these kinds. One that only waits for its own group says nothing of the job."""
+        index = self.by_job.get(key)
+        if index is None:
+            return None
+        firsts = sorted(rows[0] for kind, rows in index.backlog.remaining() if kind in kinds)
+        if index.groups.queues:
+            firsts = sorted((*firsts, *index.over_budget[:1], *(lane[0][2:] for lane in index.ready.values())))
+        rows = (self.table[(*key, *position)] for position in firsts)
+        return next((row for row in rows if row.parked or not row.behind), None)
 
     def at(self, tenant: str, job: str, due_ms: int) -> list[Occurrence]:
         """Return the occurrences of one due time, the scheduled one first.
@@ -462,9 +479,9 @@ class OccurrenceTable(Part, ABC):
         for sweep in backlog.sweeps:
             if sweep.ending is None and sweep.group in groups:
                 found.append(sweep)
-        for group in sorted(backlog.groups):
+        for group, is_ordered in sorted(backlog.groups):
             if group in groups:
-                sweep = Sweep(group, backlog.groups.pop(group))
+                sweep = Sweep(group, is_ordered, backlog.groups.pop((group, is_ordered)))
                 found.append(sweep)
                 backlog.sweeps.append(sweep)
                 self.sweeps[index.key] = backlog.sweeps
@@ -484,17 +501,19 @@ class OccurrenceTable(Part, ABC):
             index.ready.clear()
             self.ready_order.remove(index.key)
         if index.special:
-            index.special = dict.fromkeys(index.backlog.groups.get(Group.RUNNING, ()))
+            index.special = dict.fromkeys(
+                chain(*(rows for kind, rows in index.backlog.remaining() if kind is Group.RUNNING))
+            )
         if index.key in self.approval_order:
             self._count_ending_requests(index.key, self.count_awaiting_approval(index.key))
 
     def _withdraw_pending(self, index: JobIndex) -> None:
         """Like ``_withdraw_waiting``, before sweeps end the few recurring rows and park the other pending ones."""
         if index.ready:
-            index.ready = {(retrying, canary): rows for (retrying, canary), rows in index.ready.items() if retrying}
+            index.ready = {lane: rows for lane, rows in index.ready.items() if lane[0]}  # the retries
             if not index.ready:
                 self.ready_order.remove(index.key)
-        for position in index.backlog.groups.get(Group.RECURRING, ()):
+        for position in index.backlog.unordered(Group.RECURRING):
             del index.special[position]
             if self.table[(*index.key, *position)].question is not None:
                 self._count_ending_requests(index.key, 1)
@@ -536,6 +555,8 @@ class OccurrenceTable(Part, ABC):
         self.table[key] = row
         self._add_to_indexes(index, key, row)
         self.changed[index.key] = None
+        if row.group in index.groups.queues and row.group not in index.groups.active:
+            self.idle_groups[index.key, row.group] = None
 
         # Keep the effects and steps for as long as a later attempt may need them.
         could_continue = before is not None and before.can_continue
@@ -573,6 +594,8 @@ class OccurrenceTable(Part, ABC):
 
     def _add_to_indexes(self, index: JobIndex, key: OccurrenceKey, row: Occurrence) -> None:
         self._bytes.add(row.tenant, data_size_of(row))
+        if row.group and (row.held or row.state in UNFINISHED):
+            index.groups.add(row)
         if row.state in UNFINISHED:
             self._add_unfinished(index, key, row)
         elif row.held:
@@ -622,8 +645,8 @@ class OccurrenceTable(Part, ABC):
         if row.has_deadline:
             self._start_by.arm(key, row.start_by_ms)
         if row.wait is not None:
-            self._add_aside(key, row, row.wait)
-        elif row.state in WAITING and not row.parked:
+            self._add_aside(index, key, row, row.wait)
+        elif row.state in WAITING and not row.parked and not row.behind:
             if row.ready_ms > self._context.now_ms:
                 self._becomes_ready.arm(key, row.ready_ms)
             else:
@@ -631,6 +654,8 @@ class OccurrenceTable(Part, ABC):
 
     def _remove_from_indexes(self, index: JobIndex, key: OccurrenceKey, row: Occurrence) -> None:
         self._bytes.add(row.tenant, -data_size_of(row))
+        if row.group and (row.held or row.state in UNFINISHED):
+            index.groups.remove(row)
         if row.state in UNFINISHED:
             self._remove_unfinished(index, key, row)
         elif row.held:
@@ -682,13 +707,13 @@ class OccurrenceTable(Part, ABC):
         if row.has_deadline:
             self._start_by.disarm(key)
         if row.wait is not None:
-            self._remove_aside(key, row, row.wait)
-        elif row.state in WAITING and not row.parked:
+            self._remove_aside(index, key, row, row.wait)
+        elif row.state in WAITING and not row.parked and not row.behind:
             was_ready = self._remove_ready(index, row)
             if not was_ready:
                 self._becomes_ready.disarm(key)
 
-    def _add_aside(self, key: OccurrenceKey, row: Occurrence, wait: Wait) -> None:
+    def _add_aside(self, index: JobIndex, key: OccurrenceKey, row: Occurrence, wait: Wait) -> None:
         """Index a row that is set aside for an approval or a budget."""
         if wait.question is not None:
             # Requests about actions have their own index by id (actions.py).
@@ -702,8 +727,10 @@ class OccurrenceTable(Part, ABC):
             group = (row.tenant, wait.need, wait.spent)
             queue = self.budget_waiters.setdefault(wait.budget, {}).setdefault(group, [])
             insort(queue, Waiter(-row.priority, row.due_ms, key, wait))
+            if _speaks_for_queue(row):
+                insort(index.over_budget, key[2:])
 
-    def _remove_aside(self, key: OccurrenceKey, row: Occurrence, wait: Wait) -> None:
+    def _remove_aside(self, index: JobIndex, key: OccurrenceKey, row: Occurrence, wait: Wait) -> None:
         if wait.question is not None:
             if not row.awaits_actions:
                 del self.by_approval[wait.question.approval]
@@ -718,6 +745,8 @@ class OccurrenceTable(Part, ABC):
             del queue[bisect_left(queue, (-row.priority, row.due_ms, key))]
             if not queue:
                 unindex(self.budget_waiters, wait.budget, group)
+            if _speaks_for_queue(row):
+                del index.over_budget[bisect_left(index.over_budget, key[2:])]
 
     def remove(self, row: Occurrence) -> None:
         """Delete a row, and release its steps and effects unless another row needs them."""
@@ -934,7 +963,7 @@ class OccurrenceTable(Part, ABC):
 
 
 def lane_of(row: Occurrence) -> Lane:
-    return (row.state is OccurrenceState.RETRYING, row.canary)
+    return (row.state is OccurrenceState.RETRYING, row.canary, bool(row.group))
 
 
 def position_of(row: Occurrence) -> Position:
@@ -966,12 +995,20 @@ def _losing_entry(row: Occurrence) -> tuple[int, int, int] | None:
 
 
 def _is_special(row: Occurrence) -> bool:
-    """Return whether an unfinished row is anything other than a trigger or a backfill that is merely queued."""
+    """Return whether an unfinished row is anything other than accepted work that merely waits, as thousands may."""
+    if row.group and row.state is OccurrenceState.RETRYING:
+        was_checked = (row.waited or bool(row.needed)) and not row.awaits_actions
+        return was_checked or row.canary or row.disturbed_in_a_row > 0
     is_queued = row.state is OccurrenceState.PENDING and row.origin in (Origin.TRIGGER, Origin.BACKFILL)
     if not is_queued:
         return True
     was_held_back = row.waited or row.wait is not None or bool(row.needed)  # by an approval or a budget
     return was_held_back or row.canary or row.one_shot or row.is_follow_up
+
+
+def _speaks_for_queue(row: Occurrence) -> bool:
+    """Return whether a row that waits for a budget needs only the job's estimate, as the queued rows will."""
+    return row.state is OccurrenceState.PENDING and not row.needed
 
 
 def _is_counted(row: Occurrence) -> bool:
@@ -987,4 +1024,5 @@ def _droppable_bytes(row: Occurrence) -> int:
 
 def data_size_of(row: Occurrence) -> int:
     """Return the number of bytes that the row counts against ``job_bytes_max``."""
-    return len(row.checkpoint) + len(row.result) + len(row.error) + len(row.payload or row.kept_payload or b"")
+    payload = row.payload or row.kept_payload or b""
+    return len(row.checkpoint) + len(row.result) + len(row.error) + len(payload) + len(row.group)

@@ -5,7 +5,7 @@ slot, and then RUNNING. Its first attempt fails, so it is RETRYING, and the seco
 at 10:00, the job's overlap policy would have decided whether the next occurrence is skipped, waits or runs beside it.
 
 The rows are defined in occurrence_rows.py and stored in occurrence_table.py. holds.py resolves unknown outcomes.
-sweeps.py has the rules for changing thousands of rows.
+sweeps.py has the rules for changing thousands of rows, and trigger_groups.py those for triggers that name a group.
 
 Rules
   * A scheduled occurrence is identified by its due time. A trigger or a backfill is also identified by the revision
@@ -31,6 +31,8 @@ Rules
     repeat returns the first occurrence, whatever has become of it or of the job. A rejected trigger stores no key.
   * A job runs one occurrence at a time, or up to ``concurrent_max`` with the policy ALLOW. An occurrence that waits for
     a retry keeps its slot.
+  * An ordinary pause queues a trigger that has a key or a group. A drain, a kill and the pause after a restore reject
+    every trigger.
   * With the policy SKIP, a scheduled occurrence that overlaps with just one run is not skipped at once. It waits up to
     a second, because that run may have ended and its report may be in flight. If that run has timed out or was
     interrupted, the occurrence also waits for the run's grace period. Once it starts, it has its usual deadline.
@@ -55,6 +57,8 @@ Accepted work
     work that would be missed is held for review instead.
   * The occurrence of a one-shot job stays accepted work if the job's schedule changes. It is created even if the table
     is full, unless the job already has an unfinished one-shot occurrence.
+  * While one occurrence waits for a budget, the job's other accepted work stays ready and does not try. It needs the
+    same amount, and setting thousands aside in one apply would stall the cluster.
   * No queue of triggers makes a job miss a due time. In a full table, a due time uses an overdraft (tenants.py). Even
     beyond that, it is created if its job has no unfinished or held occurrence.
   * An occurrence that ends without success keeps its payload and checkpoint, so that it can be retried (retries.py).
@@ -114,6 +118,7 @@ from sidecar.core.jobs.runs.commands import FailRun
 from sidecar.core.jobs.seams import OldEvidence, OldKeys
 from sidecar.core.jobs.specification import HOUR_MS, STARTING_DEADLINE_MAX_MS, Mode, Overlap, ScheduleKind
 from sidecar.core.jobs.sweeps import FIRST_ATTEMPTS, IN_LINE, SLICE, WAITING_GROUPS, Ending, Group, Slice, Sweep
+from sidecar.core.jobs.trigger_groups import RESERVE_PART, stops_group
 from sidecar.core.jobs.waits import Wait
 from sidecar.core.kernel.agenda import Rank
 from sidecar.core.kernel.context import Context
@@ -139,8 +144,8 @@ from sidecar.core.kernel.snapshot import Saved, Value
 # How long to keep an occurrence that ended after its job was deleted.
 ORPHAN_AGE_MS = 30 * 86_400_000
 _CLEARED_AT_END: dict[str, object] = {
-    "run": "", "parked": False, "stays": False, "shortage": None, "wait": None, "waited": False, "may_exceed": (),
-    "needs_plain_keys": False, "needs_paths": False,
+    "run": "", "parked": False, "behind": False, "stays": False, "shortage": None, "wait": None, "waited": False,
+    "may_exceed": (), "needs_plain_keys": False, "needs_paths": False,
 }  # fmt: skip
 # An occurrence that ends for one of these reasons does not make its job late. The reasons are: a switch stopped it, the
 # job is in shadow mode, or its idempotency record was already completed.
@@ -261,20 +266,29 @@ class Occurrences(OccurrenceTable):
         if record is not None:
             return self._repeat_trigger(command, record)
 
-        job = self._find_startable(command.tenant, command.name, despite_pause=command.despite_pause)
-        if isinstance(job, Rejected):
-            return job
+        job = self._jobs.table.get((command.tenant, command.name))
+        if job is None:
+            return job_not_found(command.name)
+        switch = self._switches.effective(job.tenant, job.name)
+        is_paused = switch is not None and not switch.is_overridden(command.despite_pause)
+        if switch is not None and is_paused and (refusal := self._check_intake(command, switch)):
+            return refusal
         overrides = command.despite_pause and self._context.has(Feature.OPERATOR_RIGHTS)
         if refusal := self._check_trigger_rights(command, job, overrides=overrides):
             return refusal
-        if command.follow_up and command.payload is None and (waiting := self._find_follow_up(job)):
+        if command.payload is None and (waiting := self._find_shared(job, command)):
             return TriggerRepeated(due_ms=waiting.due_ms, sequence=waiting.sequence, revision=self._context.revision)
 
         payload = command.payload
         if command.key and payload is None:
             # With its own payload, the occurrence is always queued, so the overlap policy cannot skip keyed work.
             payload = job.spec.payload
-        if refusal := self._reserve(command.tenant, count=1, size=len(payload or b"")):
+        count = 1
+        size = len(payload or b"")
+        if command.group or is_paused:
+            count += self._rows.most(job.tenant) // RESERVE_PART
+            size += self._bytes.most(job.tenant) // RESERVE_PART
+        if refusal := self._reserve(command.tenant, count, size):
             return refusal
         if not command.key and (refusal := self._records.space.check_new_work(command.tenant)):
             return refusal
@@ -298,6 +312,7 @@ class Occurrences(OccurrenceTable):
             traceparent=command.traceparent,
             key_words=command.key_words,
             follow_up=command.follow_up,
+            group=command.group,
         )
 
         # This result names the overridden pauses for the audit log.
@@ -306,6 +321,24 @@ class Occurrences(OccurrenceTable):
             pauses = tuple(row.switch for row in overridden)
             return PauseOverridden(due_ms=due_ms, sequence=sequence, revision=self._context.revision, switches=pauses)
         return OccurrenceCreated(due_ms=due_ms, sequence=sequence, revision=self._context.revision)
+
+    def _check_intake(self, command: TriggerJob, switch: Switch) -> Rejected | None:
+        """Return the rejection of a trigger under a switch, or None if it is queued until the switch ends."""
+        can_wait = bool(command.key or command.group) and self._context.has(Feature.PAUSED_INTAKE)
+        if not can_wait or switch.mode is not SwitchMode.PAUSE:
+            return switched_off(switch, self._context.level)
+        review = self._switches.awaits_review(command.tenant)
+        return None if review is None else switched_off(review, self._context.level)
+
+    def _find_shared(self, job: Job, command: TriggerJob) -> Occurrence | None:
+        """Return the waiting occurrence that answers for a trigger without a payload, if there is one."""
+        if not command.group:
+            return self._find_follow_up(job) if command.follow_up else None
+        index = self.by_job.get((job.tenant, job.name))
+        if command.key or index is None or command.group not in index.groups.queues:
+            return None
+        last = self.as_swept(self.table[(*index.key, *index.groups.queues[command.group][-1].row_id)])
+        return last if last.state is OccurrenceState.PENDING and last.payload is None and not last.attempt else None
 
     def _find_follow_up(self, job: Job) -> Occurrence | None:
         """Return the job's follow-up that has yet to start, unless a switch has stopped it."""
@@ -325,8 +358,9 @@ class Occurrences(OccurrenceTable):
     def _check_trigger_rights(self, command: TriggerJob, job: Job, *, overrides: bool) -> Rejected | None:
         """Return a rejection if the caller may not set the payload or, with ``overrides``, override the pauses."""
         by = self._context.by
-        if command.payload is not None:
-            refusal = protection.check_action(job.name, job.spec, "trigger it with a payload", by)
+        if command.payload is not None or command.group:
+            action = "trigger it in a group" if command.payload is None else "trigger it with a payload"
+            refusal = protection.check_action(job.name, job.spec, action, by)
             if refusal is not None:
                 return refusal
         if overrides and by is not None:
@@ -367,22 +401,14 @@ class Occurrences(OccurrenceTable):
         return refusal or self._records.space.check_new_work(command.tenant)
 
     def _find_backfillable(self, command: BackfillJob) -> Job | Rejected:
-        job = self._find_startable(command.tenant, command.name)
-        if isinstance(job, Rejected):
-            return job
+        job = self._jobs.table.get((command.tenant, command.name))
+        if job is None:
+            return job_not_found(command.name)
+        if switch := self._switches.effective(job.tenant, job.name):
+            return switched_off(switch, self._context.level)
         if job.revision != command.revision:
             return revision_mismatch(job, command.revision)
         return job
-
-    def _find_startable(self, tenant: str, name: str, *, despite_pause: bool = False) -> Job | Rejected:
-        """Return the job, or a rejection if it is missing or a switch forbids new occurrences."""
-        job = self._jobs.table.get((tenant, name))
-        if job is None:
-            return job_not_found(name)
-        switch = self._switches.effective(tenant, name)
-        if switch is None or switch.is_overridden(despite_pause):
-            return job
-        return switched_off(switch, self._context.level)
 
     def why_no_backfill(self, job: Job, due_ms: int, command: BackfillJob, sealed: Iterable[Occurrence] = ()) -> str:
         """Return the obstacle for which a backfill must leave out this due time, or "" if it may run.
@@ -428,11 +454,9 @@ class Occurrences(OccurrenceTable):
                 self.put(replace(other, forgotten=merged(other.forgotten + span)))
 
     def withdraw_statements(self) -> None:
-        """Clear ``nothing_since_backup`` on all finished rows, because it was stated about an earlier backup."""
-        stated = [row for row in self.table.values() if row.nothing_since_backup]
-        for row in stated:
-            if row.state not in UNFINISHED:
-                self.put(replace(row, nothing_since_backup=False))
+        """Clear ``nothing_since_backup`` on all rows, because it was stated about an earlier backup."""
+        for row in [row for row in self.table.values() if row.nothing_since_backup]:
+            self.put(replace(row, nothing_since_backup=False))
 
     # ---- creation ------------------------------------------------------------------------------------------------
 
@@ -451,6 +475,7 @@ class Occurrences(OccurrenceTable):
         traceparent: str = "",
         key_words: bytes = b"",
         follow_up: bool = False,
+        group: str = "",
     ) -> None:
         """Create an occurrence, and skip it if a switch or the overlap policy requires that.
 
@@ -467,8 +492,8 @@ class Occurrences(OccurrenceTable):
         by = self._context.by
         if not scheduled and by is not None and self._context.has(Feature.AUTHORS):
             row = replace(row, triggered_by=by.identity, by_operator=by.role >= Role.OPERATOR)
-        if traceparent or key_words:
-            row = replace(row, traceparent=traceparent, key_words=key_words)
+        if traceparent or key_words or group:
+            row = replace(row, traceparent=traceparent, key_words=key_words, group=group)
         is_checked_backfill = origin is Origin.BACKFILL and self._context.has(Feature.SAFE_REPEATS)
         if is_checked_backfill and self._repeats.is_forgotten(job, due_ms, self._evidence(job, due_ms)):
             # The operator has allowed only this backfill to repeat the due time. A later one must be confirmed again.
@@ -505,13 +530,18 @@ class Occurrences(OccurrenceTable):
             row = replace(row, awaits_report=True, start_by_ms=self._report_deadline_ms(job, row))
         replaces_others = job.spec.overlap is Overlap.CANCEL_RUNNING and row.origin in (Origin.SCHEDULE, Origin.TRIGGER)
         # An occurrence that must wait for a switch to end replaces nothing.
-        if replaces_others and not row.parked:
+        if replaces_others and not row.parked and not row.group:
             self._cancel_others(job)
 
-        self.queue(row)
-        if not row.awaits_report:
-            # Request any approval now, without waiting for a free worker. A row that may still be skipped asks later.
-            start_checks(self._context).review(row, job)
+        row = self.queue(row)
+        if row.awaits_report:  # It may still be skipped, so it is checked later.
+            return
+        is_queue_blocked = self.by_job[job.tenant, job.name].over_budget and self._context.has(Feature.BUDGET_QUEUES)
+        if is_queue_blocked and not self.is_accepted(row):
+            # Behind the blocked queue, a due time would miss its deadline before it meets the budget's policy.
+            start_checks(self._context).admit(row, job)
+        else:
+            start_checks(self._context).review(row, job)  # Request any approval without waiting for a free worker.
 
     def _end_if_repeat(self, job: Job, row: Occurrence) -> bool:
         """Skip or hold a new scheduled occurrence if its due time may have run. Return whether it has ended."""
@@ -526,11 +556,27 @@ class Occurrences(OccurrenceTable):
         self.end(row, state, reasons.write(Why.REPEAT, obstacle), held=held)
         return True
 
-    def queue(self, row: Occurrence) -> None:
+    def queue(self, row: Occurrence) -> Occurrence:
         """Store an occurrence that is new, or that is to run again after an outcome or after decisions on actions."""
+        if row.group and not row.behind:
+            groups = self._index_of((row.tenant, row.job)).groups
+            is_active = row.group in groups.active and groups.active[row.group].sequence == row.sequence
+            # A parked row does not become active, because an older one may be retried during the same pause.
+            row = replace(row, behind=not is_active and (row.group in groups.queues or row.parked))
         self.put(row)
         for listener in self._context.overriding(JobListener, "on_occurrence_queued"):
             listener.on_occurrence_queued(self._jobs.table[(row.tenant, row.job)], row)
+        return row
+
+    def advance_groups(self) -> None:
+        """Make the oldest row of each idle group active. Call this only while no caller keeps a copy of a row."""
+        now_ms = self._context.now_ms
+        while self.idle_groups:
+            (key, group), _ = self.idle_groups.popitem()
+            first = self.by_job[key].groups.first(group) if key in self.by_job else None
+            row = None if first is None else self.table[(*key, *first.row_id)]
+            if row is not None and row.behind and not row.parked and self._sweep_of(row) is None:
+                self.put(replace(released(row, now_ms), behind=False, ready_ms=max(row.ready_ms, now_ms)))
 
     def _new_row(
         self, job: Job, due_ms: int, sequence: int, origin: Origin, payload: bytes | None, actor: str, reason: str
@@ -646,10 +692,11 @@ class Occurrences(OccurrenceTable):
         """Return the reason why the overlap policy skips the new occurrence, or "" if the occurrence may be queued."""
         spec = job.spec
         index = self.by_job.get((job.tenant, job.name))
-        if index is None:
+        if index is None or row.group:
             return ""
         # During a pause the waiting occurrences cannot start, so only runs overlap with a trigger that overrides it.
-        others = index.running if row.despite_pause else index.running + index.backlog.count(IN_LINE)
+        kinds = (Group.RUNNING,) if row.despite_pause else (Group.RUNNING, *IN_LINE)
+        others = index.backlog.count(kinds, with_ordered=False)
         if not others:
             return ""
         catches_up = row.origin in (Origin.CATCH_UP, Origin.BACKFILL)
@@ -674,7 +721,8 @@ class Occurrences(OccurrenceTable):
         if row.origin is not Origin.SCHEDULE or not self._context.has(Feature.OVERLAP_BY_PAYLOAD):
             return False
         key = (job.tenant, job.name)
-        groups = (rows for group, rows in self.by_job[key].backlog.remaining() if group is not Group.ASKING)
+        remaining = self.by_job[key].backlog.remaining(with_ordered=False)
+        groups = (rows for group, rows in remaining if group is not Group.ASKING)
         # Short groups go first, so that an earlier due time is found without reading thousands of triggers.
         others = (self.table[(*key, *position)] for rows in sorted(groups, key=len) for position in rows)
         own = (None, job.spec.payload)
@@ -689,8 +737,8 @@ class Occurrences(OccurrenceTable):
             return False
         if job.spec.overlap is not Overlap.SKIP or origin is not Origin.SCHEDULE:
             return False
-        index = self.by_job[(job.tenant, job.name)]
-        return index.running == 1 and not index.backlog.count(IN_LINE)
+        backlog = self.by_job[(job.tenant, job.name)].backlog
+        return len(backlog.unordered(Group.RUNNING)) == 1 and not backlog.count(IN_LINE, with_ordered=False)
 
     def _report_deadline_ms(self, job: Job, row: Occurrence) -> int:
         """Return the cluster time until which the occurrence waits for the overlapping run to report its end."""
@@ -702,7 +750,7 @@ class Occurrences(OccurrenceTable):
 
         # The overlapping run is the job's only unfinished occurrence. If it is interrupted or times out by then, it is
         # about to end, so also wait for its grace period. For any other run, ``grace_ends_ms`` is 0.
-        (position,) = self.by_job[(job.tenant, job.name)].backlog.groups[Group.RUNNING]
+        (position,) = self.by_job[(job.tenant, job.name)].backlog.unordered(Group.RUNNING)
         running = self.table[(job.tenant, job.name, *position)]
         grace_ends_ms = self._callbacks.run_ends_by(running.run, by_ms)
         return max(by_ms, grace_ends_ms + wait_ms)
@@ -744,7 +792,7 @@ class Occurrences(OccurrenceTable):
         others = self.special(key) if self._context.has(Feature.ACCEPTED_WORK) else self.unfinished(key)
         for row in others:
             # An occurrence that has ``asked`` for the approval of actions is accepted work, so both branches spare it.
-            if row.state is OccurrenceState.RUNNING and not row.asked:
+            if row.state is OccurrenceState.RUNNING and not row.asked and not row.group:
                 self._callbacks.interrupt_run(row.run, Why.OVERLAP)
             elif not self.is_accepted(row):
                 self.end(row, OccurrenceState.CANCELLED, Why.OVERLAP)
@@ -974,6 +1022,7 @@ class Occurrences(OccurrenceTable):
             checkpoint=row.checkpoint if keeps_inputs else b"",
             payload=row.payload if keeps_inputs else None,
             resumable=resumable,
+            held=row.held or (bool(row.group) and job is not None and stops_group(state, reason)),
             succeeded_token=0 if all_done else row.succeeded_token,
             spared=unknown and context.has(Feature.SAFE_REPEATS),
             ended_ms=stamp.cluster_ms,
@@ -1159,6 +1208,19 @@ class Occurrences(OccurrenceTable):
             else:
                 self.end(row, OccurrenceState.CANCELLED, Why.JOB_DELETED)
 
+    def hold_restored(self, key: Key) -> None:
+        """Hold a job's started and accepted work after a restore. The pause that follows skips the rest."""
+        if self._context.has(Feature.SWEPT_RESTORES) and not self.reserve_in_slice(key):
+            self._withdraw_waiting(self.by_job[key])
+            for sweep in self._sweeps_for(self.by_job[key], WAITING_GROUPS):
+                if sweep.group is Group.RECURRING:
+                    self._end_later(key, sweep, OccurrenceState.SKIPPED, Why.PAUSED.value)
+                else:
+                    self._end_later(key, sweep, OccurrenceState.UNKNOWN, Why.RESTORED.value)
+        for row in self.unfinished(key):
+            if row.state is not OccurrenceState.PENDING or self.is_accepted(row):
+                self.end(row, OccurrenceState.UNKNOWN, Why.RESTORED.value, run=row.run, held=True)
+
     def _on_removed(self, row: Occurrence) -> None:
         self._callbacks.on_left_history(row)
         key = row_key(row)
@@ -1258,7 +1320,8 @@ class Occurrences(OccurrenceTable):
         ending = sweep.ending
         if ending is None:
             return row
-        row = self._with_outcome(replace(row, result=b"", error=""), ending.state, ending.reason, ending)
+        row = replace(row, result=b"", error="", held=ending.is_restore)
+        row = self._with_outcome(row, ending.state, ending.reason, ending)
         return self._as_ended(row, row.state, row.reason, ending)
 
     def reserve_in_slice(self, key: Key) -> bool:
@@ -1279,15 +1342,13 @@ class Occurrences(OccurrenceTable):
         self._slice = Slice(ends_ms=self._context.now_ms + sweeps.SLICE_MS)
 
     def _end_later(self, key: Key, sweep: Sweep, state: OccurrenceState, reason: str) -> None:
-        """Decide that a sweep's rows are skipped or cancelled, and add them to the job's totals."""
+        """Decide that a sweep's rows are skipped, cancelled or held, and add them to the job's totals."""
         job = self._jobs.table[key]
         sweep.ending = Ending(state, reason, self._context.stamp, job.spec.history_count, history_age_ms(job.spec))
-        if state is OccurrenceState.SKIPPED:
-            self._jobs.table[key] = replace(job, skipped=job.skipped + len(sweep.rows))
-        else:
-            self._jobs.table[key] = replace(job, cancelled=job.cancelled + len(sweep.rows))
-        last_due_ms, _ = sweep.rows[-1]
-        self._jobs.mark_met(key, last_due_ms)
+        self._jobs.count(key, state.name.lower(), len(sweep.rows))
+        if not sweep.ending.is_restore:
+            last_due_ms, _ = sweep.rows[-1]
+            self._jobs.mark_met(key, last_due_ms)
 
     def schedule_sweeps(self) -> None:
         """Set the deadline of the next slice. The machine calls this at the end of each apply."""
@@ -1343,7 +1404,7 @@ class Occurrences(OccurrenceTable):
             return
         if row.wait is not None and row.wait.budget is not None:
             self.swept_budgets[row.wait.budget] = None
-        self.end(row, ending.state, ending.reason, decided=ending)
+        self.end(row, ending.state, ending.reason, held=ending.is_restore, decided=ending)
         # The job may have been deleted since the decision, or have got a longer history.
         self._trim_history_to((row.tenant, row.job), ending.history_count, ended_by_ms=ending.stamp.cluster_ms)
 
@@ -1366,28 +1427,39 @@ class Occurrences(OccurrenceTable):
 
     # ---- concurrency -------------------------------------------------------------------------------------------------
 
-    def may_start(self, index: JobIndex, retrying: bool) -> bool:
-        """Return whether the job's concurrency limit and the switches allow one more occurrence to start.
+    def may_start(self, index: JobIndex, row: Occurrence) -> bool:
+        """Return whether the job's concurrency limit, the switches and its budget let a ready occurrence try to start.
 
-        An occurrence that waits for a retry keeps its slot.
+        An occurrence that waits for a retry keeps its slot, unless it has a group.
         """
         job = self._jobs.table.get(index.key)
-        if job is None:
+        if job is None or self.find_budget_waiter(index, row) is not None:
             return False
-        limit = job.spec.concurrent_max if job.spec.overlap is Overlap.ALLOW else 1
-        switch = self._switches.blocking_switch(*index.key, retrying=retrying)
-        if index.running >= limit:
+        retrying = row.state is OccurrenceState.RETRYING
+        if job.spec.overlap is Overlap.ALLOW:
+            free = job.spec.concurrent_max - index.running
+        else:
+            free = 1 if row.group else 1 - len(index.backlog.unordered(Group.RUNNING))
+        if free <= 0:
             return False
         # A pause has already skipped or set aside the job's pending occurrences, except those that were triggered with
         # ``despite_pause``. So a first attempt that reaches this check during a pause may start.
+        switch = self._switches.blocking_switch(*index.key, retrying=retrying)
         if switch is not None:
             return switch.mode is SwitchMode.PAUSE and not retrying
         # A retry already has its slot. A first attempt needs one that no waiting retry keeps.
-        if retrying:
+        if retrying or row.group:
             return True
         if index.backlog.sweeps and index.backlog.is_releasing():
             return False
-        return index.running + len(index.backlog.groups.get(Group.RETRYING, ())) < limit
+        return len(index.backlog.unordered(Group.RETRYING)) < free
+
+    def find_budget_waiter(self, index: JobIndex, row: Occurrence) -> Occurrence | None:
+        """Return the occurrence whose wait for a budget keeps this one from trying."""
+        if not index.over_budget or not self._context.has(Feature.BUDGET_QUEUES):
+            return None
+        is_queued = row.state is OccurrenceState.PENDING and not row.waited and self.is_accepted(row)
+        return self.table[(*index.key, *index.over_budget[0])] if is_queued else None
 
     # ---- timeline and events -----------------------------------------------------------------------------------------
 

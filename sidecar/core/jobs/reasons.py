@@ -106,6 +106,7 @@ class WaitCause(StrEnum):
     APPROVAL = auto()
     BUDGET = auto()
     OVERLAP = auto()
+    GROUP = auto()
     NEWER_CLIENT = "key_format"
     NO_WORKER = "no worker"
     LIMIT = auto()

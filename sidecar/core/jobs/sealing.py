@@ -242,7 +242,7 @@ class Sealing(JobListener):
         for row, brief in zip(rows, facts, strict=True):
             body = pack(replace(brief, size_bytes=sum(map(len, bodies))))
             for key in bundles.list_index_keys(row):
-                self._add(tenant, key, FOREVER_MS, body, is_flagged=not row.is_plain_success and key[:1] in b"jt")
+                self._add(tenant, key, FOREVER_MS, body, is_flagged=not row.is_plain_success and key[:1] in b"jtg")
         self._ledger.rows.excuse(self._ledger.rows.unwritten_bytes - unwritten_bytes)
         if not rows and any(record.triggered for record in records):
             history = self._occurrences.sealed.get(group[:2]) or SealedHistory(*group[:2])

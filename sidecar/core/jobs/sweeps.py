@@ -1,4 +1,4 @@
-"""Sweeps: how a switch or a deletion changes more waiting occurrences than one apply has time for.
+"""Sweeps: how a switch, a deletion or a restore changes more waiting occurrences than one apply has time for.
 
 Rules
   * Commands change at most ``ROWS_PER_SLICE`` rows in each slice of cluster time. For any job beyond that, the command
@@ -10,6 +10,7 @@ Rules
   * A row is in at most one sweep. A later command changes that whole sweep, unless the sweep ends its rows.
   * A row is updated early when its deadline passes, or when a command depends on its outcome.
   * After a resume, a job starts no first attempt until all its rows are released, so that they keep their order.
+    Triggers with a ``group`` keep theirs anyway (trigger_groups.py), so they are listed apart and need not wait.
 
 This file has the bookkeeping. occurrences.py changes the rows.
 """
@@ -17,14 +18,15 @@ This file has the bookkeeping. occurrences.py changes the rows.
 from __future__ import annotations
 
 from bisect import bisect_left, insort
-from collections.abc import Container, Iterable
+from collections.abc import Container, Iterable, Sequence
 from enum import IntEnum
+from typing import Annotated
 
 import msgspec
 
 from sidecar.core.jobs.occurrence_rows import Occurrence, OccurrenceState
 from sidecar.core.kernel.commands import Stamp
-from sidecar.core.kernel.levels import Feature
+from sidecar.core.kernel.levels import Feature, Since
 from sidecar.core.kernel.ordering import Key
 from sidecar.core.kernel.snapshot import Table, Value
 
@@ -64,20 +66,27 @@ class Ending(msgspec.Struct, frozen=True, array_like=True, gc=False):
     # True while the job's totals include the rows. A new job of the same name has its own totals.
     is_counted: bool = True
 
+    @property
+    def is_restore(self) -> bool:
+        return self.state is OccurrenceState.UNKNOWN
+
 
 class Sweep:
     """Rows of one job that are yet to end, or else to join ``group``."""
 
-    __slots__ = ("ending", "group", "released_ms", "rows")
+    __slots__ = ("ending", "group", "is_ordered", "released_ms", "rows")
 
-    def __init__(self, group: Group, rows: list[RowId], ending: Ending | None = None, released_ms: int = 0) -> None:
+    def __init__(
+        self, group: Group, is_ordered: bool, rows: list[RowId], ending: Ending | None = None, released_ms: int = 0
+    ) -> None:
         self.group = group
+        self.is_ordered = is_ordered
         self.rows = rows  # sorted, and never empty
         self.ending = ending
         self.released_ms = released_ms  # the cluster time of the last resume that covered the rows, or 0
 
     def saved(self, job: Key) -> SavedSweep:
-        return SavedSweep(job, self.group, tuple(self.rows), self.ending, self.released_ms)
+        return SavedSweep(job, self.group, tuple(self.rows), self.ending, self.released_ms, self.is_ordered)
 
 
 class SavedSweep(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -88,9 +97,10 @@ class SavedSweep(msgspec.Struct, frozen=True, array_like=True, gc=False):
     rows: tuple[RowId, ...]
     ending: Ending | None
     released_ms: int
+    is_ordered: Annotated[bool, Since(Feature.ORDERED_GROUPS)] = False
 
     def loaded(self) -> Sweep:
-        return Sweep(self.group, list(self.rows), self.ending, self.released_ms)
+        return Sweep(self.group, self.is_ordered, list(self.rows), self.ending, self.released_ms)
 
 
 class Slice(msgspec.Struct, frozen=True, array_like=True):
@@ -103,23 +113,26 @@ SLICE = Value(18, Slice, Slice(), since=Feature.SWEEPS)
 
 
 class Backlog:
-    """The unfinished rows of one job. Each is in a group or a sweep, and a whole group becomes a sweep in one step."""
+    """The unfinished rows of one job. Each is in a group or a sweep, and a whole group becomes a sweep in one step.
+
+    The rows of a kind are listed apart by whether they are *ordered*, that is, triggers that name a ``group``.
+    """
 
     __slots__ = ("groups", "sweeps")
 
     def __init__(self, sweeps: list[Sweep]) -> None:
-        self.groups: dict[Group, list[RowId]] = {}  # sorted, and never empty
+        self.groups: dict[tuple[Group, bool], list[RowId]] = {}  # sorted, and never empty
         self.sweeps = sweeps
 
     def add(self, row: Occurrence) -> None:
         if self.sweep_of(row) is None:
-            insort(self.groups.setdefault(_group_of(row), []), (row.due_ms, row.sequence))
+            insort(self.groups.setdefault((_group_of(row), bool(row.group)), []), (row.due_ms, row.sequence))
 
     def remove(self, row: Occurrence) -> None:
         """Take the row out of its group. A row in a sweep stays there."""
         if self.sweep_of(row) is not None:
             return
-        group = _group_of(row)
+        group = (_group_of(row), bool(row.group))
         rows = self.groups[group]
         del rows[bisect_left(rows, (row.due_ms, row.sequence))]
         if not rows:
@@ -140,24 +153,23 @@ class Backlog:
             self.sweeps.remove(sweep)
         self.add(row)
 
-    def remaining(self) -> Iterable[tuple[Group, list[RowId]]]:
+    def unordered(self, group: Group) -> Sequence[RowId]:
+        """Return the rows of a kind that are neither ordered nor in a sweep."""
+        return self.groups.get((group, False), ())
+
+    def remaining(self, *, with_ordered: bool = True) -> Iterable[tuple[Group, list[RowId]]]:
         """Return the rows that no sweep is to end, as sorted lists, each with the group that it will be in."""
-        if not self.sweeps:
-            return self.groups.items()
-        found = list(self.groups.items())
+        found = [(group, rows) for (group, is_ordered), rows in self.groups.items() if with_ordered or not is_ordered]
         for sweep in self.sweeps:
-            if sweep.ending is None:
+            if sweep.ending is None and (with_ordered or not sweep.is_ordered):
                 found.append((sweep.group, sweep.rows))
         return found
 
-    def count(self, groups: Container[Group]) -> int:
-        return sum(len(rows) for group, rows in self.remaining() if group in groups)
-
-    def oldest(self, groups: Container[Group]) -> RowId | None:
-        return min((rows[0] for group, rows in self.remaining() if group in groups), default=None)
+    def count(self, groups: Container[Group], *, with_ordered: bool = True) -> int:
+        return sum(len(rows) for group, rows in self.remaining(with_ordered=with_ordered) if group in groups)
 
     def is_releasing(self) -> bool:
-        return any(sweep.ending is None and sweep.group is Group.QUEUED for sweep in self.sweeps)
+        return any(not each.ending and each.group is Group.QUEUED and not each.is_ordered for each in self.sweeps)
 
 
 def _group_of(row: Occurrence) -> Group:

@@ -98,6 +98,7 @@ class _Query:
         self._wants_whole_key = bool(self._key_hash) and not self._words
         self._doubt = _read_doubt(request.doubt) if request.HasField("doubt") else None
         self._held_only = request.held_only or self._doubt is not None
+        self._group = check.text(request.group, "group", field_bounds.NAME_BYTES_MAX)
         self._by_time = request.newest_first
         self._step = (request.page_size or SIZE_DEFAULT) + 2  # A page may start with the last row of the one before.
         self._notable = request.omit_plain_successes or self._state not in (None, OccurrenceState.SUCCEEDED)
@@ -110,6 +111,8 @@ class _Query:
             self.scope += [self._key_hash, str(self._by_time), *map(str, self._doubt or ())]
         if request.omit_plain_successes:
             self.scope.append("notable")
+        if self._group:
+            self.scope += ["group", self._group]
 
     def look_up_key(self, tenants: Sequence[str]) -> None:
         """Find the jobs that remember the whole key, including those that have no occurrence left."""
@@ -131,14 +134,14 @@ class _Query:
     def _matches_record(self, record: Record) -> bool:
         if record.triggered and (row := self._machine.occurrence(*record.triggered)):
             return self.matches(row)
-        if self._held_only:
+        if self._held_only or self._group:
             return False
         end = record.trigger_end
         # An end that was not recorded may be any.
         return end is None or (self._state in (None, end.state) and end.wall_ms >= self._since_ms)
 
     def matches(self, row: Listed) -> bool:
-        if not row.job.startswith(self._prefix):
+        if not row.job.startswith(self._prefix) or self._group not in ("", row.group):
             return False
         if self._state not in (None, row.state) or row.ended_wall_ms < self._since_ms:
             return False
@@ -177,7 +180,7 @@ class _Query:
         for tenant in tenants:
             names = [self._job] if self._job else self._list_jobs(tenant, "")
             # One walk has the sealed occurrences of all jobs, because one for each job would need as many reads.
-            is_merged = not (self._job or self._held_only or self._wants_whole_key)
+            is_merged = not (self._job or self._held_only or self._wants_whole_key or self._group)
             if is_merged:
                 sealed = self._machine.walk_sealed_of_tenant(tenant, before, self._step, notable=self._notable)
                 walks.append(
@@ -204,7 +207,7 @@ class _Query:
         if not self._wants_whole_key:
             step = self._step if self._job else STEP
             return self._machine.walk_listed(
-                tenant, job, before, held=self._held_only, notable=self._notable, step=step
+                tenant, job, before, held=self._held_only, notable=self._notable, step=step, group=self._group
             )
         triggered = self._find_by_whole_key(tenant, job)
         row = self._machine.occurrence(*triggered) if triggered else None

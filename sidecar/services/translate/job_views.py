@@ -69,6 +69,7 @@ class Views:
         wall_ms = self.wall_ms()
         defined_by_code, definers = machine.job_definers(row.tenant, row.name)
         recent = self._recent(row)
+        stopped_groups, waiting_behind_holds = machine.count_stopped(row.tenant, row.name)
         return job_pb2.Job(
             tenant=row.tenant,
             name=row.name,
@@ -94,6 +95,8 @@ class Views:
             recent=[self.occurrence(each, listed=True, with_excerpt=not listed) for each in recent],
             awaiting_approval=machine.count_approvals((row.tenant,), row.name),
             caveat=describe_caveat(machine, row, recent),
+            stopped_groups=stopped_groups,
+            waiting_behind_holds=waiting_behind_holds,
             warnings=[
                 *job_specs.warnings_of(row.spec, wall_ms, row.flag_since_ms),
                 *(() if listed else warn_of_clock(row, wall_ms)),
@@ -206,6 +209,7 @@ class Views:
         result_type = job_pb2.ResultType.ValueType(row.result_type)
         if _lacks_result(row):
             result_type = job_pb2.RESULT_TYPE_NOT_KEPT
+        first, others = self._machine.first_of_group(row) if row.group else (None, 0)
         return job_pb2.Occurrence(
             tenant=row.tenant,
             job=row.job,
@@ -224,6 +228,8 @@ class Views:
             first_due_wall_ms=row.first_due_ms or row.due_ms,
             count=row.count,
             held=row.held,
+            group=row.group,
+            waiting_behind=others if first is not None and first.sequence == row.sequence else 0,
             idempotency_key=self._machine.idempotency_key(row),
             job_revision=row.job_revision,
             created_wall_ms=row.created_wall_ms,
@@ -318,6 +324,8 @@ class Views:
             message.may_overlap = spec.overlap is Overlap.ALLOW
             message.at_most_once = spec.delivery is Delivery.AT_MOST_ONCE
         if occurrence is not None:
+            message.group = occurrence.group
+            message.may_overlap |= bool(occurrence.group)
             message.slash_keys = occurrence.slash_keys
             message.retries = occurrence.retries
             message.restored = self._machine.is_restored(occurrence)

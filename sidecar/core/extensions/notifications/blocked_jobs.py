@@ -193,14 +193,13 @@ class BlockedJobs(JobListener):
         """Check a job that may have waited for ``LONG_WAIT_MS``, report what blocks it, and schedule the next check."""
         watch = self.table[key]
         index = self._occurrences.by_job.get(key)
-        oldest_unfinished = None if index is None else index.backlog.oldest((Group.RUNNING, *IN_LINE))
-        if index is None or oldest_unfinished is None:
+        row = self._occurrences.oldest_waiting(key, (Group.RUNNING, *IN_LINE))
+        if index is None or row is None:
             self._put(replace(watch, check_ms=0, dropped=False))
             return
         self._put(replace(watch, check_ms=self._context.now_ms + LONG_WAIT_MS, dropped=False))
 
         # A job that runs, was already reported, or waits on purpose needs no notification.
-        row = self._occurrences.table[(*key, *oldest_unfinished)]
         if index.running or watch.causes or self._is_meant_to_wait(row):
             return
         self._report_long_wait(self._jobs.table[key], row, has_dropped_others=watch.dropped)

@@ -234,6 +234,8 @@ class FailRun(HolderCommand, frozen=True, tag=54):
     provider_failed: Annotated[bool, Since(Feature.OUTAGES)] = False
     # True if a sidecar takes back a claimed run that it could not deliver. That is rejected for a shared grant.
     is_undo: Annotated[bool, Since(Feature.SHARED_GRANTS)] = False
+    # True if a failure that is not ``retryable`` was not the handler's decision, so that it stops the run's group.
+    stops_group: Annotated[bool, Since(Feature.ORDERED_GROUPS)] = False
 
     def problem(self) -> str | None:
         if len(self.actions) > bounds.ACTIONS_MAX or sum(each.size for each in self.actions) > bounds.ACTIONS_BYTES_MAX:

@@ -335,7 +335,8 @@ class RunEnds(JobListener):
         if may_be_rejected and start_checks(self._context).is_only_rejected(row):
             row = replace(row, rejected_attempt=row.attempt)
         if why_not:
-            self._end_occurrence(run, row, OccurrenceState.FAILED, why_not, error=command.error)
+            held = command.stops_group and bool(row.group) and row.rejected_attempt != row.attempt
+            self._end_occurrence(run, row, OccurrenceState.FAILED, why_not, error=command.error, held=held)
             return
 
         own_wait_ms = _wait_after_disturbance(row, job) if command.worker_stopped else backoff_ms(job.spec.retry, row)
@@ -697,9 +698,7 @@ class RunEnds(JobListener):
             # The old cluster may have delivered the run after the backup, so its allowance must be charged.
             self._runs.end(replace(run, undelivered=False), RunEnd(EndCause.LOST, acknowledged=False), reason)
         for key in self._occurrences.jobs_with_unfinished("", ""):
-            for row in self._occurrences.unfinished(key):
-                if row.state is not OccurrenceState.PENDING or self._occurrences.is_accepted(row):
-                    self._occurrences.end(row, OccurrenceState.UNKNOWN, reason, run=row.run, held=True)
+            self._occurrences.hold_restored(key)
 
     def _end_interrupted(
         self,

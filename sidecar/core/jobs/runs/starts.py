@@ -308,7 +308,11 @@ class RunStarts(Part):
         switch = self._switches.blocking_switch(row.tenant, row.job, retrying=retrying)
         if switch is not None and not switch.is_overridden(row.despite_pause):
             return Waiting(WaitCause(WORDS[switch.mode]), subject=switch.switch)
-        if not self._occurrences.may_start(index, retrying):
+        if row.behind:
+            return Waiting(WaitCause.GROUP)
+        if (waiter := self._occurrences.find_budget_waiter(index, row)) and waiter.wait:
+            return start_checks(self._context).waits_for(row.tenant, replace(waiter.wait, question=None))
+        if not self._occurrences.may_start(index, row):
             return Waiting(WaitCause.OVERLAP)
         if row.needs_newer_client:
             return Waiting(WaitCause.NEWER_CLIENT)

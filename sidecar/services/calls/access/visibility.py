@@ -19,7 +19,7 @@ class Visibility(Enum):
     OMITTED = auto()  # viewers get an empty field
     SECRET = auto()  # viewers see only that the field is set
     WEBHOOK = auto()  # viewers see the host of a URL, or the name of a job
-    KEY = auto()  # it can be the key of a record or a step, for which viewers see a digest
+    KEY = auto()  # it can be a trigger's group, or the key of a record or a step, for which viewers see a digest
     SENTENCE = auto()  # the services compose it, and mark its secrets with ``secret_text.secret``
     STORED_REASON = auto()  # the state machine composes it, and may append an agent's text
     PUBLIC = auto()
@@ -70,11 +70,13 @@ _TABLE: Mapping[Visibility, str] = {
         Call key
         Change objects
         Event subject
+        Occurrence group
         Placement stands_for
         ProgressEntry name key
         Record key first_key
         ResolveRecordRequest key
         RetryOccurrenceRequest drop_from_step
+        Run group
     """,
     Visibility.SENTENCE: """
         ExplainOccurrenceResponse explanation brief_explanation

@@ -1387,6 +1387,8 @@ class Job(_message.Message):
     LAST_SUCCESS_WALL_MS_FIELD_NUMBER: _builtins.int
     IMPLIED_ANCHOR_WALL_MS_FIELD_NUMBER: _builtins.int
     DEFAULT_CATCH_UP_WINDOW_MS_FIELD_NUMBER: _builtins.int
+    STOPPED_GROUPS_FIELD_NUMBER: _builtins.int
+    WAITING_BEHIND_HOLDS_FIELD_NUMBER: _builtins.int
     tenant: _builtins.str
     name: _builtins.str
     revision: _builtins.int
@@ -1444,6 +1446,10 @@ class Job(_message.Message):
     """For an interval without an anchor, the anchor that a new job needs to get the same due times. 0 if it needs none."""
     default_catch_up_window_ms: _builtins.int
     """The catch-up window that the job would have if its definition omitted that."""
+    stopped_groups: _builtins.int
+    """The number of groups that wait for a held occurrence."""
+    waiting_behind_holds: _builtins.int
+    """The number of occurrences that wait behind those holds. Some may be held themselves, as after a kill."""
     @_builtins.property
     def spec(self) -> Global___JobSpec: ...
     @_builtins.property
@@ -1499,10 +1505,12 @@ class Job(_message.Message):
         last_success_wall_ms: _builtins.int = ...,
         implied_anchor_wall_ms: _builtins.int = ...,
         default_catch_up_window_ms: _builtins.int = ...,
+        stopped_groups: _builtins.int = ...,
+        waiting_behind_holds: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["cost", b"cost", "spec", b"spec"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["awaiting_approval", b"awaiting_approval", "cancelled_total", b"cancelled_total", "caveat", b"caveat", "changed_by", b"changed_by", "changed_identity", b"changed_identity", "changed_wall_ms", b"changed_wall_ms", "cost", b"cost", "created_wall_ms", b"created_wall_ms", "default_catch_up_window_ms", b"default_catch_up_window_ms", "defined_by_code", b"defined_by_code", "definers", b"definers", "expected_wall_ms", b"expected_wall_ms", "failed_total", b"failed_total", "flag_age_ms", b"flag_age_ms", "free_slots", b"free_slots", "implied_anchor_wall_ms", b"implied_anchor_wall_ms", "last_success_wall_ms", b"last_success_wall_ms", "missed_total", b"missed_total", "name", b"name", "next_due_wall_ms", b"next_due_wall_ms", "pending", b"pending", "recent", b"recent", "revision", b"revision", "running", b"running", "runs", b"runs", "schedule_text", b"schedule_text", "served", b"served", "settled_wall_ms", b"settled_wall_ms", "skipped_total", b"skipped_total", "source", b"source", "spec", b"spec", "succeeded_total", b"succeeded_total", "switch_id", b"switch_id", "switch_mode", b"switch_mode", "tenant", b"tenant", "unknown_total", b"unknown_total", "warnings", b"warnings", "workers", b"workers"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["awaiting_approval", b"awaiting_approval", "cancelled_total", b"cancelled_total", "caveat", b"caveat", "changed_by", b"changed_by", "changed_identity", b"changed_identity", "changed_wall_ms", b"changed_wall_ms", "cost", b"cost", "created_wall_ms", b"created_wall_ms", "default_catch_up_window_ms", b"default_catch_up_window_ms", "defined_by_code", b"defined_by_code", "definers", b"definers", "expected_wall_ms", b"expected_wall_ms", "failed_total", b"failed_total", "flag_age_ms", b"flag_age_ms", "free_slots", b"free_slots", "implied_anchor_wall_ms", b"implied_anchor_wall_ms", "last_success_wall_ms", b"last_success_wall_ms", "missed_total", b"missed_total", "name", b"name", "next_due_wall_ms", b"next_due_wall_ms", "pending", b"pending", "recent", b"recent", "revision", b"revision", "running", b"running", "runs", b"runs", "schedule_text", b"schedule_text", "served", b"served", "settled_wall_ms", b"settled_wall_ms", "skipped_total", b"skipped_total", "source", b"source", "spec", b"spec", "stopped_groups", b"stopped_groups", "succeeded_total", b"succeeded_total", "switch_id", b"switch_id", "switch_mode", b"switch_mode", "tenant", b"tenant", "unknown_total", b"unknown_total", "waiting_behind_holds", b"waiting_behind_holds", "warnings", b"warnings", "workers", b"workers"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1758,6 +1766,8 @@ class Occurrence(_message.Message):
     EFFECTS_MERGED_FIELD_NUMBER: _builtins.int
     REMEMBERED_FIELD_NUMBER: _builtins.int
     REJECTED_FIELD_NUMBER: _builtins.int
+    GROUP_FIELD_NUMBER: _builtins.int
+    WAITING_BEHIND_FIELD_NUMBER: _builtins.int
     tenant: _builtins.str
     job: _builtins.str
     due_wall_ms: _builtins.int
@@ -1780,7 +1790,7 @@ class Occurrence(_message.Message):
     """
     count: _builtins.int
     held: _builtins.bool
-    """True if the outcome is unknown and an operator must resolve it."""
+    """True if an operator must decide: the outcome is unknown, or the occurrence has not succeeded and stops its group."""
     idempotency_key: _builtins.str
     job_revision: _builtins.int
     created_wall_ms: _builtins.int
@@ -1822,6 +1832,10 @@ class Occurrence(_message.Message):
     """True if the occurrence has succeeded, and its calls that are still kept include one with CALL_NOTICE_MERGED."""
     rejected: _builtins.bool
     """True if the occurrence has failed only because a person rejected its call. A retry would meet the same decision."""
+    group: _builtins.str
+    """The trigger's group, or empty."""
+    waiting_behind: _builtins.int
+    """If its group waits for this occurrence, the number of the group's others that are unfinished or held."""
     @_builtins.property
     def steps(self) -> _containers.RepeatedCompositeFieldContainer[Global___OccurrenceStep]: ...
     @_builtins.property
@@ -1885,10 +1899,12 @@ class Occurrence(_message.Message):
         effects_merged: _builtins.bool = ...,
         remembered: Global___RememberedKey | None = ...,
         rejected: _builtins.bool = ...,
+        group: _builtins.str = ...,
+        waiting_behind: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_capped_by_unconfirmed", b"_capped_by_unconfirmed", "_may_have_started", b"_may_have_started", "_waits_for_budget", b"_waits_for_budget", "capped_by_unconfirmed", b"capped_by_unconfirmed", "cost", b"cost", "in_doubt", b"in_doubt", "may_have_started", b"may_have_started", "progress", b"progress", "remembered", b"remembered", "waits_for_budget", b"waits_for_budget"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_capped_by_unconfirmed", b"_capped_by_unconfirmed", "_may_have_started", b"_may_have_started", "_waits_for_budget", b"_waits_for_budget", "approval_id", b"approval_id", "attempt", b"attempt", "can_retry", b"can_retry", "canary", b"canary", "capped_by_unconfirmed", b"capped_by_unconfirmed", "cost", b"cost", "count", b"count", "created_wall_ms", b"created_wall_ms", "due_wall_ms", b"due_wall_ms", "effects_merged", b"effects_merged", "ended_wall_ms", b"ended_wall_ms", "error", b"error", "first_due_wall_ms", b"first_due_wall_ms", "held", b"held", "idempotency_key", b"idempotency_key", "in_doubt", b"in_doubt", "job", b"job", "job_revision", b"job_revision", "lost_steps", b"lost_steps", "may_have_started", b"may_have_started", "no_retry_cause", b"no_retry_cause", "origin", b"origin", "payload_excerpt", b"payload_excerpt", "progress", b"progress", "reason", b"reason", "rejected", b"rejected", "remembered", b"remembered", "restored", b"restored", "result", b"result", "result_type", b"result_type", "retries", b"retries", "run_id", b"run_id", "sequence", b"sequence", "session_id", b"session_id", "shadow", b"shadow", "state", b"state", "steps", b"steps", "tenant", b"tenant", "waits_for_budget", b"waits_for_budget", "why_no_retry", b"why_no_retry"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_capped_by_unconfirmed", b"_capped_by_unconfirmed", "_may_have_started", b"_may_have_started", "_waits_for_budget", b"_waits_for_budget", "approval_id", b"approval_id", "attempt", b"attempt", "can_retry", b"can_retry", "canary", b"canary", "capped_by_unconfirmed", b"capped_by_unconfirmed", "cost", b"cost", "count", b"count", "created_wall_ms", b"created_wall_ms", "due_wall_ms", b"due_wall_ms", "effects_merged", b"effects_merged", "ended_wall_ms", b"ended_wall_ms", "error", b"error", "first_due_wall_ms", b"first_due_wall_ms", "group", b"group", "held", b"held", "idempotency_key", b"idempotency_key", "in_doubt", b"in_doubt", "job", b"job", "job_revision", b"job_revision", "lost_steps", b"lost_steps", "may_have_started", b"may_have_started", "no_retry_cause", b"no_retry_cause", "origin", b"origin", "payload_excerpt", b"payload_excerpt", "progress", b"progress", "reason", b"reason", "rejected", b"rejected", "remembered", b"remembered", "restored", b"restored", "result", b"result", "result_type", b"result_type", "retries", b"retries", "run_id", b"run_id", "sequence", b"sequence", "session_id", b"session_id", "shadow", b"shadow", "state", b"state", "steps", b"steps", "tenant", b"tenant", "waiting_behind", b"waiting_behind", "waits_for_budget", b"waits_for_budget", "why_no_retry", b"why_no_retry"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__capped_by_unconfirmed: _TypeAlias = _typing.Literal["capped_by_unconfirmed"]  # noqa: Y015
     _WhichOneofArgType__capped_by_unconfirmed: _TypeAlias = _typing.Literal["_capped_by_unconfirmed", b"_capped_by_unconfirmed"]  # noqa: Y015
@@ -2014,6 +2030,7 @@ class Run(_message.Message):
     DECISIONS_FIELD_NUMBER: _builtins.int
     SUCCEEDED_TOKEN_FIELD_NUMBER: _builtins.int
     AT_MOST_ONCE_FIELD_NUMBER: _builtins.int
+    GROUP_FIELD_NUMBER: _builtins.int
     run_id: _builtins.str
     tenant: _builtins.str
     job: _builtins.str
@@ -2083,6 +2100,8 @@ class Run(_message.Message):
     """
     at_most_once: _builtins.bool
     """True if the job's delivery is at-most-once, so the run cannot be handed over."""
+    group: _builtins.str
+    """The trigger's group, or empty. `may_overlap` is then true, and fencing tokens are comparable within the group."""
     @_builtins.property
     def share(self) -> Global___Share:
         """The run's allowance. Unset if no budget has ever covered the run. Request more with BudgetService.ExtendShare."""
@@ -2151,10 +2170,11 @@ class Run(_message.Message):
         decisions: _abc.Iterable[Global___ActionDecision] | None = ...,
         succeeded_token: _builtins.int = ...,
         at_most_once: _builtins.bool = ...,
+        group: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["in_doubt", b"in_doubt", "share", b"share", "spent", b"spent"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["agent", b"agent", "at_most_once", b"at_most_once", "attempt", b"attempt", "checkpoint", b"checkpoint", "checkpoint_revision", b"checkpoint_revision", "deadline_ms", b"deadline_ms", "decisions", b"decisions", "due_local", b"due_local", "due_wall_ms", b"due_wall_ms", "estimated_cost_micros", b"estimated_cost_micros", "feature_level", b"feature_level", "has_effects", b"has_effects", "has_path", b"has_path", "host", b"host", "idempotency_key", b"idempotency_key", "in_doubt", b"in_doubt", "interrupt_cause", b"interrupt_cause", "interrupt_reason", b"interrupt_reason", "interrupted", b"interrupted", "job", b"job", "job_revision", b"job_revision", "kill_epoch", b"kill_epoch", "limits", b"limits", "may_have_steps", b"may_have_steps", "may_overlap", b"may_overlap", "origin", b"origin", "parent_traceparent", b"parent_traceparent", "payload", b"payload", "remaining_ms", b"remaining_ms", "restored", b"restored", "retries", b"retries", "run_id", b"run_id", "sequence", b"sequence", "session_id", b"session_id", "session_remaining_ms", b"session_remaining_ms", "share", b"share", "sidecar_started_trace", b"sidecar_started_trace", "slash_keys", b"slash_keys", "spent", b"spent", "started_ms", b"started_ms", "succeeded_token", b"succeeded_token", "tenant", b"tenant", "token", b"token", "traceparent", b"traceparent", "zone", b"zone"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["agent", b"agent", "at_most_once", b"at_most_once", "attempt", b"attempt", "checkpoint", b"checkpoint", "checkpoint_revision", b"checkpoint_revision", "deadline_ms", b"deadline_ms", "decisions", b"decisions", "due_local", b"due_local", "due_wall_ms", b"due_wall_ms", "estimated_cost_micros", b"estimated_cost_micros", "feature_level", b"feature_level", "group", b"group", "has_effects", b"has_effects", "has_path", b"has_path", "host", b"host", "idempotency_key", b"idempotency_key", "in_doubt", b"in_doubt", "interrupt_cause", b"interrupt_cause", "interrupt_reason", b"interrupt_reason", "interrupted", b"interrupted", "job", b"job", "job_revision", b"job_revision", "kill_epoch", b"kill_epoch", "limits", b"limits", "may_have_steps", b"may_have_steps", "may_overlap", b"may_overlap", "origin", b"origin", "parent_traceparent", b"parent_traceparent", "payload", b"payload", "remaining_ms", b"remaining_ms", "restored", b"restored", "retries", b"retries", "run_id", b"run_id", "sequence", b"sequence", "session_id", b"session_id", "session_remaining_ms", b"session_remaining_ms", "share", b"share", "sidecar_started_trace", b"sidecar_started_trace", "slash_keys", b"slash_keys", "spent", b"spent", "started_ms", b"started_ms", "succeeded_token", b"succeeded_token", "tenant", b"tenant", "token", b"token", "traceparent", b"traceparent", "zone", b"zone"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2887,6 +2907,7 @@ class TriggerJobRequest(_message.Message):
     DESPITE_PAUSE_FIELD_NUMBER: _builtins.int
     TRACEPARENT_FIELD_NUMBER: _builtins.int
     FOLLOW_UP_FIELD_NUMBER: _builtins.int
+    GROUP_FIELD_NUMBER: _builtins.int
     tenant: _builtins.str
     name: _builtins.str
     actor: _builtins.str
@@ -2905,6 +2926,10 @@ class TriggerJobRequest(_message.Message):
     """If true, the overlap policy does not skip the trigger. It queues one follow-up instead, which later triggers with
     this field return until it starts.
     """
+    group: _builtins.str
+    """At most 256 bytes. The triggers of one group run one at a time, in order, and beside those of other groups. Without
+    a payload, they share the group's last occurrence until it starts. It needs feature level 11.
+    """
     def __init__(
         self,
         *,
@@ -2917,10 +2942,11 @@ class TriggerJobRequest(_message.Message):
         despite_pause: _builtins.bool = ...,
         traceparent: _builtins.str = ...,
         follow_up: _builtins.bool = ...,
+        group: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_payload", b"_payload", "payload", b"payload"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_payload", b"_payload", "actor", b"actor", "despite_pause", b"despite_pause", "follow_up", b"follow_up", "name", b"name", "payload", b"payload", "reason", b"reason", "request_id", b"request_id", "tenant", b"tenant", "traceparent", b"traceparent"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_payload", b"_payload", "actor", b"actor", "despite_pause", b"despite_pause", "follow_up", b"follow_up", "group", b"group", "name", b"name", "payload", b"payload", "reason", b"reason", "request_id", b"request_id", "tenant", b"tenant", "traceparent", b"traceparent"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__payload: _TypeAlias = _typing.Literal["payload"]  # noqa: Y015
     _WhichOneofArgType__payload: _TypeAlias = _typing.Literal["_payload", b"_payload"]  # noqa: Y015
@@ -2967,6 +2993,7 @@ class TriggerJobOnceRequest(_message.Message):
     TRACEPARENT_FIELD_NUMBER: _builtins.int
     KEY_FIELD_NUMBER: _builtins.int
     RETENTION_MS_FIELD_NUMBER: _builtins.int
+    GROUP_FIELD_NUMBER: _builtins.int
     tenant: _builtins.str
     name: _builtins.str
     actor: _builtins.str
@@ -2987,6 +3014,8 @@ class TriggerJobOnceRequest(_message.Message):
     """From 1 second to 90 days. After it, the key stays only while its occurrence is unfinished or held. A repeat does not
     change it.
     """
+    group: _builtins.str
+    """As in TriggerJobRequest, but each key gets its own occurrence. A repeat does not compare the group."""
     def __init__(
         self,
         *,
@@ -3000,10 +3029,11 @@ class TriggerJobOnceRequest(_message.Message):
         traceparent: _builtins.str = ...,
         key: _builtins.str = ...,
         retention_ms: _builtins.int | None = ...,
+        group: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_payload", b"_payload", "_retention_ms", b"_retention_ms", "payload", b"payload", "retention_ms", b"retention_ms"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_payload", b"_payload", "_retention_ms", b"_retention_ms", "actor", b"actor", "despite_pause", b"despite_pause", "key", b"key", "name", b"name", "payload", b"payload", "reason", b"reason", "request_id", b"request_id", "retention_ms", b"retention_ms", "tenant", b"tenant", "traceparent", b"traceparent"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_payload", b"_payload", "_retention_ms", b"_retention_ms", "actor", b"actor", "despite_pause", b"despite_pause", "group", b"group", "key", b"key", "name", b"name", "payload", b"payload", "reason", b"reason", "request_id", b"request_id", "retention_ms", b"retention_ms", "tenant", b"tenant", "traceparent", b"traceparent"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__payload: _TypeAlias = _typing.Literal["payload"]  # noqa: Y015
     _WhichOneofArgType__payload: _TypeAlias = _typing.Literal["_payload", b"_payload"]  # noqa: Y015
@@ -3348,6 +3378,7 @@ class ListOccurrencesRequest(_message.Message):
     TRIGGER_KEY_FIELD_NUMBER: _builtins.int
     NEWEST_FIRST_FIELD_NUMBER: _builtins.int
     OMIT_PLAIN_SUCCESSES_FIELD_NUMBER: _builtins.int
+    GROUP_FIELD_NUMBER: _builtins.int
     tenant: _builtins.str
     """Empty means all tenants that the caller may see."""
     job: _builtins.str
@@ -3370,6 +3401,8 @@ class ListOccurrencesRequest(_message.Message):
     """Orders by due time across jobs and tenants, and not by tenant and job."""
     omit_plain_successes: _builtins.bool
     """Leaves out the successes that have no effects not done and were never retried by command."""
+    group: _builtins.str
+    """Lists only the triggers of this group."""
     @_builtins.property
     def doubt(self) -> Global___DoubtKind:
         """Lists only held occurrences that have such effects in doubt, and only those effects."""
@@ -3390,10 +3423,11 @@ class ListOccurrencesRequest(_message.Message):
         trigger_key: _builtins.str = ...,
         newest_first: _builtins.bool = ...,
         omit_plain_successes: _builtins.bool = ...,
+        group: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["doubt", b"doubt"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["consistency", b"consistency", "doubt", b"doubt", "ended_since_wall_ms", b"ended_since_wall_ms", "held_only", b"held_only", "job", b"job", "job_prefix", b"job_prefix", "newest_first", b"newest_first", "omit_plain_successes", b"omit_plain_successes", "page_size", b"page_size", "page_token", b"page_token", "state", b"state", "tenant", b"tenant", "trigger_key", b"trigger_key"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["consistency", b"consistency", "doubt", b"doubt", "ended_since_wall_ms", b"ended_since_wall_ms", "group", b"group", "held_only", b"held_only", "job", b"job", "job_prefix", b"job_prefix", "newest_first", b"newest_first", "omit_plain_successes", b"omit_plain_successes", "page_size", b"page_size", "page_token", b"page_token", "state", b"state", "tenant", b"tenant", "trigger_key", b"trigger_key"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -4232,6 +4266,7 @@ class FailRunRequest(_message.Message):
     REPLAYED_ERRORS_FIELD_NUMBER: _builtins.int
     HANDED_OVER_FIELD_NUMBER: _builtins.int
     PROVIDER_FAILED_FIELD_NUMBER: _builtins.int
+    STOPS_GROUP_FIELD_NUMBER: _builtins.int
     tenant: _builtins.str
     session_id: _builtins.str
     run_id: _builtins.str
@@ -4272,6 +4307,10 @@ class FailRunRequest(_message.Message):
     provider_failed: _builtins.bool
     """Set together with `not_now` if a model provider has failed, which the request itself may have caused. Once such
     deferrals have lasted for the job's starting deadline, the report is an ordinary failure.
+    """
+    stops_group: _builtins.bool
+    """For a run with a group: set it if a failure is not `retryable`, but the handler has not decided to give the work up,
+    as after a programming error. The occurrence is then held, and its group waits.
     """
     @_builtins.property
     def spent(self) -> Global___Cost:
@@ -4317,10 +4356,11 @@ class FailRunRequest(_message.Message):
         replayed_errors: _builtins.bool = ...,
         handed_over: _builtins.bool = ...,
         provider_failed: _builtins.bool = ...,
+        stops_group: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["in_doubt", b"in_doubt", "needed", b"needed", "spent", b"spent"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["actions", b"actions", "delay_source", b"delay_source", "error", b"error", "handed_over", b"handed_over", "in_doubt", b"in_doubt", "needed", b"needed", "not_now", b"not_now", "nothing_done", b"nothing_done", "provider_failed", b"provider_failed", "replayed_errors", b"replayed_errors", "request_id", b"request_id", "retry_after_ms", b"retry_after_ms", "retryable", b"retryable", "run_id", b"run_id", "session_id", b"session_id", "spent", b"spent", "tenant", b"tenant", "token", b"token", "worker_stopped", b"worker_stopped"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["actions", b"actions", "delay_source", b"delay_source", "error", b"error", "handed_over", b"handed_over", "in_doubt", b"in_doubt", "needed", b"needed", "not_now", b"not_now", "nothing_done", b"nothing_done", "provider_failed", b"provider_failed", "replayed_errors", b"replayed_errors", "request_id", b"request_id", "retry_after_ms", b"retry_after_ms", "retryable", b"retryable", "run_id", b"run_id", "session_id", b"session_id", "spent", b"spent", "stops_group", b"stops_group", "tenant", b"tenant", "token", b"token", "worker_stopped", b"worker_stopped"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
