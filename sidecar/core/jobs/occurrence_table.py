@@ -181,6 +181,7 @@ class OccurrenceTable(Part, ABC):
         self.expiries: Deadlines[Key] = Deadlines(self._expires_ms)
         self._expiries_of: dict[str, Deadlines[Key]] = {}  # like ``expiries``, per tenant
         self.history_order = HistoryOrder()
+        self.stated: dict[OccurrenceKey, None] = {}  # the rows with ``nothing_since_backup``
         self._attached: dict[OccurrenceKey, int] = {}  # see ``count_bytes``
         # Jobs to recheck at the end of the apply, because a change may let one of their occurrences start. The
         # table marks a job whenever one of its rows is stored, becomes ready or goes into a sweep.
@@ -596,6 +597,8 @@ class OccurrenceTable(Part, ABC):
         self._bytes.add(row.tenant, data_size_of(row))
         if row.group and (row.held or row.state in UNFINISHED):
             index.groups.add(row)
+        if row.nothing_since_backup:
+            self.stated[key] = None
         if row.state in UNFINISHED:
             self._add_unfinished(index, key, row)
         elif row.held:
@@ -656,6 +659,8 @@ class OccurrenceTable(Part, ABC):
         self._bytes.add(row.tenant, -data_size_of(row))
         if row.group and (row.held or row.state in UNFINISHED):
             index.groups.remove(row)
+        if row.nothing_since_backup:
+            del self.stated[key]
         if row.state in UNFINISHED:
             self._remove_unfinished(index, key, row)
         elif row.held:

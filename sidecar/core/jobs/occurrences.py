@@ -455,8 +455,8 @@ class Occurrences(OccurrenceTable):
 
     def withdraw_statements(self) -> None:
         """Clear ``nothing_since_backup`` on all rows, because it was stated about an earlier backup."""
-        for row in [row for row in self.table.values() if row.nothing_since_backup]:
-            self.put(replace(row, nothing_since_backup=False))
+        for key in sorted(self.stated):
+            self.put(replace(self.table[key], nothing_since_backup=False))
 
     # ---- creation ------------------------------------------------------------------------------------------------
 
