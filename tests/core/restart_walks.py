@@ -113,7 +113,9 @@ class Walk:
 
     def trigger(self, tenant, name):
         for _ in range(self.pick(1, 4)):
-            self.do(c.TriggerJob(tenant=tenant, name=name, payload=b"x", despite_pause=self.pick(True, False), **WHO))
+            group = ("", "", "a", "b")[self.machine.revision % 4] if self.machine.level >= 11 else ""
+            options = {"payload": b"x", "despite_pause": self.pick(True, False), "group": group}
+            self.do(c.TriggerJob(tenant=tenant, name=name, **options, **WHO))
 
     def backfill(self, tenant, name):
         if job := self.machine.job(tenant, name):

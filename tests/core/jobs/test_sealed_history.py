@@ -188,6 +188,7 @@ def describe_job(machine, tenant, name):
     rows = machine.occurrences(tenant, name, None, 10_000)
     found = {"rows": [describe_occurrence(machine, row) for row in rows]}
     found["notable"] = [row_key(row) for row in machine.walk_listed(tenant, name, notable=True)]
+    found["group"] = [row_key(row) for row in machine.walk_listed(tenant, name, group="a") if row.group == "a"]
     found["later pages"] = [keys(machine.occurrences(tenant, name, row_key(row)[2:], 2)) for row in rows[::3]]
     found["has history"] = name in machine.jobs_with_history(tenant, "", "")
     if job := machine.job(tenant, name):
