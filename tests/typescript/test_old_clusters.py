@@ -7,6 +7,7 @@ import hashlib
 import os
 import secrets
 import shutil
+import subprocess
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
 from dataclasses import replace
@@ -121,3 +122,10 @@ async def test_relayed_client_waits_for_pinned_level(tmp_path: Path) -> None:
             await assert_rejected(watcher, nodes)
             await finish_upgrade(nodes)
             await watcher.do("served")
+
+
+async def test_released_sidecar_rejects_groups(tmp_path: Path) -> None:
+    async with cluster(tmp_path, ["n1"]) as nodes:
+        await nodes.start("n1", releases.get("0.10.0"))
+        command = ["node", str(PROGRAM.with_name("group_sender.cjs")), nodes.address("n1")]
+        await asyncio.to_thread(subprocess.run, command, check=True, timeout=120)

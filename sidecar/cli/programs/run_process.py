@@ -12,7 +12,8 @@ name files in a temporary directory, which is removed after the run:
 Exit statuses:
 
 * 0: success, unless the program was told to stop. It may have left work out, so that counts as death by SIGTERM.
-* 64, 65, 78, 126, 127: permanent failure (EX_USAGE, EX_DATAERR, EX_CONFIG, not executable, not found).
+* 64, 65, 78, 126, 127: permanent failure (EX_USAGE, EX_DATAERR, EX_CONFIG, not executable, not found). Only 65 is
+  a verdict on the run's own input, so only that lets the run's group continue.
 * 79: deferred. The run starts again later, without using up an attempt. The first line of ``TENURE_NOT_NOW_FILE`` may
   give the delay and a shared limit to hold ("30", "2m limit=openai"), and the remaining lines may give the reason. An
   at_most_once job starts again only if the program has created ``TENURE_NOTHING_DONE_FILE``.
@@ -44,6 +45,7 @@ RESULT_BYTES_MAX = 900_000
 CHECKPOINT_BYTES_MAX = 900_000
 ERROR_BYTES_MAX = 4_096
 PERMANENT = frozenset({64, 65, 78, 126, 127})
+GIVEN_UP = 65
 NOT_NOW = 79
 SIGTERM_STATUS = 143
 NOT_NOW_BYTES_MAX = 1_024
@@ -77,12 +79,13 @@ class RunDetails:
     checkpoint: bytes
     due_local: str = ""
     zone: str = "UTC"
+    group: str = ""
 
     def environment(self) -> dict[str, str]:
         return {
             "TENURE_RUN_ID": self.run_id, "TENURE_JOB": self.job, "TENURE_TENANT": self.tenant,
             "TENURE_DUE": times.rfc3339(self.due_wall_ms), "TENURE_DUE_MS": str(self.due_wall_ms),
-            "TENURE_DUE_LOCAL": self.due_local, "TENURE_ZONE": self.zone,
+            "TENURE_DUE_LOCAL": self.due_local, "TENURE_ZONE": self.zone, "TENURE_GROUP": self.group,
             "TENURE_ATTEMPT": str(self.attempt), "TENURE_FENCING_TOKEN": str(self.token),
             "TENURE_IDEMPOTENCY_KEY": self.idempotency_key, "TENURE_DEADLINE_MS": str(self.deadline_wall_ms),
             "TENURE_TRACEPARENT": self.traceparent, "TRACEPARENT": self.traceparent,
@@ -94,7 +97,7 @@ class RunDetails:
             {
                 "tenant": self.tenant, "job": self.job, "run_id": self.run_id,
                 "due": times.rfc3339(self.due_wall_ms), "due_ms": self.due_wall_ms, "sequence": self.sequence,
-                "due_local": self.due_local, "zone": self.zone,
+                "due_local": self.due_local, "zone": self.zone, "group": self.group,
                 "attempt": self.attempt, "fencing_token": self.token, "idempotency_key": self.idempotency_key,
                 "deadline_ms": self.deadline_wall_ms, "traceparent": self.traceparent, "payload": text_of(self.payload),
                 "payload_base64": base64.b64encode(self.payload).decode(),

@@ -20,7 +20,7 @@ from tenure._jobs.commands.run_deadline import OWN_GRACE_S, RunDeadline
 from sidecar.cli.programs.cluster_wait import wait_for_cluster
 from sidecar.cli.programs.cost_follower import CostFollower
 from sidecar.cli.programs.lock import CONNECT_S, find
-from sidecar.cli.programs.run_process import SIGTERM_STATUS, Outcome, RunDetails, RunProcess
+from sidecar.cli.programs.run_process import GIVEN_UP, SIGTERM_STATUS, Outcome, RunDetails, RunProcess
 from sidecar.cli.programs.signals import CLEANUP_S, STOP_SIGNALS, Signals
 from sidecar.cli.terminal import job_helpers
 from sidecar.cli.terminal.calls import calling
@@ -51,7 +51,7 @@ HELP = """Run any command as the worker for scheduled jobs. Each run starts the 
 The worker waits without a time limit for a sidecar or a cluster that is still starting.
 
 The command receives TENURE_RUN_ID, TENURE_JOB, TENURE_TENANT, TENURE_DUE (RFC 3339), TENURE_DUE_MS, TENURE_DUE_LOCAL, \
-TENURE_ZONE, TENURE_ATTEMPT, \
+TENURE_ZONE, TENURE_GROUP, TENURE_ATTEMPT, \
 TENURE_FENCING_TOKEN, TENURE_IDEMPOTENCY_KEY, TENURE_DEADLINE_MS and TENURE_TRACEPARENT in its environment. The same \
 values and the payload arrive as JSON on standard input. The command writes its result to the file TENURE_RESULT_FILE. \
 TENURE_CHECKPOINT_FILE holds the previous attempt's state, and its content is passed on if this attempt fails. \
@@ -60,7 +60,8 @@ Each file may hold 900,000 bytes. TENURE_DEADLINE_MS is the time of the timeout 
 Exit status 0 means success, unless the command got SIGTERM first. \
 64, 65, 78, 126 and 127 are permanent failures (usage, data, configuration, cannot be \
 run, not found). 75 and all other failures are retried according to the job's policy. The last lines of standard \
-error become the error message.
+error become the error message. In a group, 65 gives the occurrence up, and the group continues. Any other final \
+failure is held, and stops the group.
 
 Exit status 79 defers the run: it starts again later without using up an attempt. The first line of the file \
 TENURE_NOT_NOW_FILE may give the delay (30, 2m), and the other lines the reason. A first line such as 30 limit=openai \
@@ -283,13 +284,13 @@ class CommandWorker:
 
 def failure(ended: Outcome) -> Exception:
     """Return the exception that reports a command's failure or deferral."""
-    import tenure
+    from tenure._jobs.handler_errors import Permanent, Retry, final_error
 
-    if ended.later is None:  # not a deferral
-        error_class = tenure.Retry if ended.retryable else tenure.Permanent
-        return error_class(ended.error)
-
-    return _parse_deferral(ended.later, ended)
+    if ended.later is not None:
+        return _parse_deferral(ended.later, ended)
+    if ended.retryable:
+        return Retry(ended.error)
+    return Permanent(ended.error) if ended.status == GIVEN_UP else final_error(ended.error)
 
 
 def _parse_deferral(line: str, ended: Outcome) -> tenure.NotNow:
@@ -323,6 +324,7 @@ def details_of(run: tenure.Run) -> RunDetails:
         deadline_wall_ms=times.now_ms() + round(run.remaining() * 1_000),
         traceparent=run.parent_traceparent or run.traceparent,
         payload=run.payload, checkpoint=run.last_checkpoint or b"", due_local=run.due_local.isoformat(), zone=run.zone,
+        group=run.group,
     )  # fmt: skip
 
 

@@ -14,11 +14,12 @@ import subprocess
 import sys
 import time
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
 import pytest
+import tenure
 from tenure._jobs.commands import child, guard
 
 from sidecar.cli.app import run as run_here
@@ -137,6 +138,19 @@ def test_script_serves_a_job(run: Callable[..., Done], address: str, tmp_path: P
         ]
     assert json.loads((tmp_path / "in").read_text())["payload"] == "by hand"
     assert "result    echo 1" in run("explain", "acme/echo").stdout
+
+
+def test_only_status_65_lets_a_group_continue(run: Callable[..., Done], address: str, tmp_path: Path) -> None:
+    applied(run, "tickets")
+    statuses = (0, 64, 65, 78, 126, 127)
+    script = f'cat > "{tmp_path}/$TENURE_GROUP"; exit "$TENURE_GROUP"'
+    with worker(address, "acme/tickets", script), tenure.connect_sync(address, tenant="acme") as client:
+        for status in statuses:
+            with suppress(tenure.OccurrenceFailed):
+                client.wait_for_result(client.trigger_job("tickets", group=str(status)))
+        held = {each.group: each.held for each in client.occurrences("tickets")}
+    assert held == {str(status): status not in (0, 65) for status in statuses}
+    assert json.loads((tmp_path / "65").read_text())["group"] == "65"
 
 
 def test_failed_script_retries_from_checkpoint(run: Callable[..., Done], address: str) -> None:

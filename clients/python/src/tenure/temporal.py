@@ -22,9 +22,10 @@ from urllib.parse import quote
 from tenure._api.agent import Agent, LeaseOptions
 from tenure._api.client import Client
 from tenure._api.fencing import effect_key
-from tenure._api.run import Permanent, Run
+from tenure._api.run import Run
 from tenure._base import errors
 from tenure._durable.default_keys import check_same_work
+from tenure._jobs.handler_errors import final_error
 from tenure._session.connection import causes
 from tenure._session.leases.lease import Lease
 
@@ -132,7 +133,8 @@ async def _describe_workflow(temporal: Any, name: str, options: dict[str, Any], 
 async def execute(temporal: Any, run: Run, workflow: Any, *arguments: Any, key: str = "", **options: Any) -> Any:
     """Start the occurrence's workflow with `start`, and return the workflow's result.
 
-    Raises `Permanent` if the workflow fails, because automatic retries are Temporal's responsibility.
+    Raises `Permanent` if the workflow fails, because automatic retries are Temporal's responsibility. The run's
+    group, if any, then stops.
 
     The workflow is cancelled by a kill switch, an operator's interrupt, the overlap policy ``cancel_running``, or the
     deletion of the job. It keeps running if the agent stops or dies, or if the run times out.
@@ -145,7 +147,7 @@ async def execute(temporal: Any, run: Run, workflow: Any, *arguments: Any, key: 
         cause: BaseException = error
         while cause.__cause__ is not None:
             cause = cause.__cause__
-        raise Permanent(f"the workflow {name} did not succeed: {cause}") from error
+        raise final_error(f"the workflow {name} did not succeed: {cause}") from error
     except (asyncio.CancelledError, errors.RunEnded):
         if run.interrupt_cause in UNWANTED:
             await _cancel(temporal, name)

@@ -349,7 +349,12 @@ export class Agent implements AsyncDisposable {
     return jobs().editJob(this.#connection, this.#log, name, changes);
   }
 
-  /** Makes a job due now. Its run belongs to the trace of the active span. */
+  /**
+   * Makes a job due now. Its run belongs to the trace of the active span.
+   *
+   * A paused job queues a trigger that has a key or a group. Any other rejects with `SwitchedOff`, as all do during a
+   * drain, a kill or the pause after a restore.
+   */
   triggerJob(name: string, options?: calls.TriggerOptions): Promise<listing.Occurrence> {
     return jobs().triggerJob(this.#connection, this.#log, name, options, jobs().currentTraceparent());
   }
@@ -358,6 +363,7 @@ export class Agent implements AsyncDisposable {
    * Waits for an occurrence, given as itself, its `ref`, or a job's name with `key`. Returns what its handler returned.
    *
    * Other outcomes reject with `OccurrenceFailed`, `OccurrenceCancelled`, `Skipped`, `OccurrenceUnknown` or `ResultNotKept`.
+   * If the occurrence is held, the error's reason is `HELD`, and `facts.group` names any group that it stops.
    * A `Date` in a result or a payload arrives as ISO text. A handler keeps its slot while it waits, so raise `slots`.
    */
   waitForResult<T = unknown>(occurrence: listing.Occurrence | string, options?: ResultOptions): Promise<T> {

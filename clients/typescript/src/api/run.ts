@@ -21,6 +21,8 @@ export class Run<Payload = unknown> {
   readonly tenant: string;
   /** The name of the job, without the tenant. */
   readonly job: string;
+  /** The trigger's group, or "" if it has none. */
+  readonly group: string;
   /** The payload of the job or the trigger. With a `schema`, it is that schema's output. */
   readonly payload: Payload;
   /** The due time, which is the same in all attempts. */
@@ -31,7 +33,7 @@ export class Run<Payload = unknown> {
   readonly attempt: number;
   /** The fencing token, which is larger than that of every earlier run. */
   readonly token: bigint;
-  /** True if other runs of the job may be active. A receiver must then not reject older tokens. */
+  /** True if other runs of the job may be active. A receiver may then compare tokens only in a `group`. */
   readonly mayOverlap: boolean;
   /**
    * Aborts with `RunEnded` after a kill, a timeout, `cancelOccurrence`, a shutdown or a lost session. Pass it to every
@@ -54,6 +56,7 @@ export class Run<Payload = unknown> {
     this.id = message.runId;
     this.tenant = message.tenant;
     this.job = message.job;
+    this.group = message.group;
     this.payload = payload;
     this.due = new Date(Number(message.dueWallMs));
     this.zone = message.zone || "UTC";

@@ -3,6 +3,8 @@
 import { inspect } from "node:util";
 import { InvalidArgument } from "./errors.js";
 
+const GROUP_BYTES_MAX = 256;
+
 /** A result of `typeof`, "signal" for an AbortSignal, or "any" for a value that is checked elsewhere. */
 export type OptionType = "string" | "number" | "boolean" | "function" | "object" | "signal" | "any";
 
@@ -73,6 +75,18 @@ export function time(value: unknown, field: string): number {
 export function entries(value: unknown, field: string): [string, unknown][] {
   if (Object.prototype.toString.call(value) !== "[object Object]") throw wrongValue(field, "an object", value);
   return Object.entries(value as object);
+}
+
+/** Returns a group as the API takes it, where "" means none. An empty name would silently lose the order. */
+export function groupName(group: unknown): string {
+  if (group === undefined) return "";
+  if (typeof group !== "string" || !group || group.includes("\0")) {
+    const { message } = wrongValue("group", "text that is not empty and has no NUL", group);
+    throw invalid("group", `${message}: pass one such as "ticket-7", or omit it`);
+  }
+  const size = Buffer.byteLength(group);
+  if (size <= GROUP_BYTES_MAX) return group;
+  throw invalid("group", `group has ${size} bytes, and the limit is ${GROUP_BYTES_MAX}: pass an ID or a hash`);
 }
 
 /** Returns NAME from NAME or TENANT/NAME, normalized as the cluster does. */

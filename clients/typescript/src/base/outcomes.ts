@@ -60,7 +60,10 @@ export class NotNow extends Error {
   }
 }
 
-/** Fails the occurrence without further attempts. */
+/** Fails the occurrence without further attempts. Its group, if any, continues. */
 export class Permanent extends Error {
   override name = "Permanent";
 }
+
+/** A `Permanent` that Tenure throws in the handler's place. Unlike the handler's own, it stops a group. */
+export class FinalError extends Permanent {}

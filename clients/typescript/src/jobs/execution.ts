@@ -11,7 +11,7 @@ import { now } from "../base/clock.js";
 import { decodeValue } from "../base/codec/values.js";
 import { describe } from "../base/descriptions.js";
 import { warnOnce } from "../base/log.js";
-import { NotNow, Permanent, Retry } from "../base/outcomes.js";
+import { FinalError, NotNow, Permanent, Retry } from "../base/outcomes.js";
 import { explainUnfinished, findUnfinished } from "../base/unfinished.js";
 import type { Attempt } from "./attempt.js";
 import { activeRuns, currentRun } from "./current.js";
@@ -177,9 +177,9 @@ function checkUnawaited({ log, label, calls }: Attempt): void {
 /** Throws if the handler's result, or that of a step, shows that its work was not done. */
 function checkFinished({ calls }: Attempt, value: unknown): void {
   const [work] = findUnfinished(value);
-  if (work) throw new Permanent(explainUnfinished("the handler", work));
+  if (work) throw new FinalError(explainUnfinished("the handler", work));
   const [unread] = calls.unread.values();
-  if (unread) throw new Permanent(unread);
+  if (unread) throw new FinalError(unread);
 }
 
 function waitAfterSuccess(attempt: Attempt): Promise<void> {

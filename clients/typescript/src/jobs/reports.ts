@@ -3,6 +3,7 @@
  *
  * A success stays one after an interrupt that the handler has not seen, and with a result that cannot be stored. An
  * attempt does not count if this process has stopped it, or if it has failed only because the cluster did not answer.
+ * A permanent failure stops the run's group, unless the handler has thrown nothing but `Permanent`.
  */
 
 import { setTimeout as sleep } from "node:timers/promises";
@@ -21,7 +22,7 @@ import {
   Unavailable,
 } from "../base/errors.js";
 import { DelaySource, ResultType } from "../base/generated/tenure/v1/job_pb.js";
-import { NotNow, Permanent, Retry } from "../base/outcomes.js";
+import { FinalError, NotNow, Permanent, Retry } from "../base/outcomes.js";
 import { STORE_ELSEWHERE } from "../base/remedies.js";
 import { withStack } from "../base/stacks.js";
 import type { Attempt } from "./attempt.js";
@@ -38,6 +39,7 @@ type Name = "completeRun" | "failRun" | "acknowledgeInterrupt";
 
 interface Failure {
   retryable?: boolean;
+  stopsGroup?: boolean;
   retryAfterMs?: bigint;
   workerStopped?: boolean;
   notNow?: boolean;
@@ -110,7 +112,10 @@ export class Report {
     const longest = delays.toSorted((a, b) => b.afterMs - a.afterMs)[0];
     const retryAfterMs = BigInt(longest?.afterMs ?? 0);
 
-    if (permanent) return this.#fail(permanent.message || "the handler failed for good", { retryable: false });
+    if (permanent) {
+      const isGivenUp = errors.every((each) => each instanceof Permanent && !(each instanceof FinalError));
+      return this.#failForGood(permanent.message || "the handler failed for good", isGivenUp);
+    }
     if (errors.every(isDeferral)) return this.#defer(errors, { retryAfterMs, workerStopped });
     if (longest) {
       return this.#fail(longest.message || "the handler asked for another attempt", { retryAfterMs, workerStopped });
@@ -120,8 +125,7 @@ export class Report {
       attempt.log.error(`the handler of ${attempt.label} failed: ${withStack(error, attempt.callLog.fatalSites)}`);
     }
     // Every attempt would meet an invalid argument again.
-    if (errors.some((each) => each instanceof InvalidArgument))
-      return this.#fail(describe(error), { retryable: false });
+    if (errors.some((each) => each instanceof InvalidArgument)) return this.#failForGood(describe(error));
     // The cluster stores all causes of a hand-back alike, so the error says which it was.
     const why = attempt.cause === "stopped" ? "its agent was stopping: " : "";
     await this.#fail(why + describe(errors.length === 1 ? errors[0] : error), { workerStopped });
@@ -147,7 +151,7 @@ export class Report {
   /** Fails an occurrence whose further attempts would all lack the same oversized result. */
   oversized(why: string): Promise<void> {
     this.attempt.log.error(`${this.attempt.label}: ${JSON.stringify(why)}`);
-    return this.#fail(why, { retryable: false });
+    return this.#failForGood(why);
   }
 
   /** Asks for another attempt at once, and for this one not to count. */
@@ -213,6 +217,10 @@ export class Report {
     if (!provider) return DelaySource.HANDLER;
     const guessed = provider.isDelayGuessed && deferral.afterMs <= provider.afterMs + CLOCK_TOLERANCE_MS;
     return guessed ? DelaySource.GUESS : DelaySource.PROVIDER;
+  }
+
+  #failForGood(cause: string, isGivenUp = false): Promise<void> {
+    return this.#fail(cause, { retryable: false, stopsGroup: !!this.attempt.message.group && !isGivenUp });
   }
 
   #fail(cause: string, failure: Failure): Promise<void> {

@@ -1,7 +1,7 @@
 /** Validation of payloads with any library that implements Standard Schema, such as zod, valibot or arktype. */
 
 import { invalid } from "../base/arguments.js";
-import { Permanent } from "../base/outcomes.js";
+import { FinalError } from "../base/outcomes.js";
 
 interface Issue {
   readonly message: string;
@@ -34,5 +34,5 @@ export async function validate<T>(schema: Schema<T>, payload: unknown): Promise<
     const keys = Array.from(path, (part) => String(typeof part === "object" ? part.key : part));
     return `${["payload", ...keys].join(".")}: ${message}`;
   });
-  throw new Permanent(`the payload does not match the job's schema: ${lines.join("; ")}`);
+  throw new FinalError(`the payload does not match the job's schema: ${lines.join("; ")}`);
 }

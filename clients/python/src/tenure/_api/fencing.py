@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Coroutine
 from typing import Any, TypeVar, cast
+from urllib.parse import quote
 
 from tenure._api.run import Run
 from tenure._api.sync import SyncLease, unwrap_lease
@@ -27,17 +28,22 @@ def raise_if_over(right: Right) -> None:
         raise errors.LeaseLost(right.name, right.token, causes.RELEASED)
 
 
-def fence_name(right: Right) -> str:
-    """Return the default fence name, which identifies the lease or the job.
+def fence_names(right: Right, chosen: str) -> list[str]:
+    """Return the fences that a write must pass: the chosen one, or by default that of the lease, the job or the group.
 
     If a job's runs may overlap, each occurrence gets its own fence name. Otherwise a newer run would cause the writes
-    of an older, still valid run to be rejected.
+    of an older, still valid run to be rejected. A run with a group passes that fence too, after its group's, because
+    it is the only one that a worker of release 0.10.0 uses.
     """
+    if chosen:
+        return [chosen]
     if isinstance(right, Run):
         occurrence = f"/{right.due_wall_ms}.{right.sequence}" if right.may_overlap else ""
-        return f"{right.tenant}/{right.job}{occurrence}"
+        # Only a lease's default name can also have four parts, and its second part is "lease".
+        of_group = [f"{right.tenant}/group/{right.job}/{quote(right.group)}"] if right.group else []
+        return [*of_group, f"{right.tenant}/{right.job}{occurrence}"]
     tenant = state_of(unwrap_lease(right)).connection.options.tenant
-    return f"{tenant}/lease/{right.name}"
+    return [f"{tenant}/lease/{right.name}"]
 
 
 def effect_key(right: Right, key: str) -> str:

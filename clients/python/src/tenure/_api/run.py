@@ -131,6 +131,11 @@ class Run:
         return enum_name(job_pb2.OccurrenceOrigin, self._message.origin, "OCCURRENCE_ORIGIN_")
 
     @property
+    def group(self) -> str:
+        """The trigger's group, or "" if it has none."""
+        return self._message.group
+
+    @property
     def attempt(self) -> int:
         """The attempt number, starting at 1."""
         return self._message.attempt
@@ -147,7 +152,7 @@ class Run:
 
     @property
     def may_overlap(self) -> bool:
-        """True if other runs of the job may run concurrently. A receiver must then not reject older fencing tokens."""
+        """True if other runs of the job may run concurrently. A receiver may then compare tokens only in a `group`."""
         return self._message.may_overlap
 
     @property

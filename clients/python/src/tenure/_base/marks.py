@@ -20,6 +20,8 @@ class Mark(Enum):
     PROVIDER_FAILED = "_provider_failed"
     # An effect has relied on this `NotDone`. It does not vouch for the effects around that one.
     USED = "_used"
+    # Tenure has raised this `Permanent`. The handler has not decided to give the work up, so its group must wait.
+    STOPS_GROUP = "_stops_group"
 
     def put_on(self, error: BaseException) -> None:
         setattr(error, self.value, True)

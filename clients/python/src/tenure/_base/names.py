@@ -1,4 +1,4 @@
-"""Normalization of the names of leases, keys, jobs and tenants."""
+"""Normalization of the names of leases, keys, jobs and tenants, and the check of a group's name."""
 
 from __future__ import annotations
 
@@ -10,6 +10,7 @@ from tenure._base import errors
 
 _PLAIN = re.compile(r"[a-z0-9]+([._-][a-z0-9]+)*")
 PLAIN_MAX = 64
+GROUP_BYTES_MAX = 256
 
 
 def normalize_name(name: str | bytes, field: str = "name") -> str:
@@ -33,6 +34,19 @@ def file_name(text: str) -> str:
         return text
     start = re.sub("[^A-Za-z0-9]+", "-", text[:PLAIN_MAX]).strip("-")
     return f"{start}-{blake2b(text.encode(errors='surrogatepass'), digest_size=8).hexdigest()}".lstrip("-")
+
+
+def group_name(group: object) -> str:
+    """Return a group as the API takes it, where "" means none. An empty name would silently lose the order."""
+    if group is None:
+        return ""
+    if not isinstance(group, str) or not group or "\0" in group:
+        message = f'group must be text that is not empty and has no NUL, not {group!r:.80}: pass one such as "ticket-7"'
+        raise errors.InvalidArgument(f"{message}, or omit it", facts={"field": "group"})
+    if (size := len(group.encode())) > GROUP_BYTES_MAX:
+        message = f"group has {size} bytes, and the limit is {GROUP_BYTES_MAX}: pass an ID or a hash"
+        raise errors.InvalidArgument(message, facts={"field": "group"})
+    return group
 
 
 def job_name(name: str, tenant: str) -> str:

@@ -9,7 +9,7 @@ from types import EllipsisType
 
 from tenure._base import durations, errors
 from tenure._base.durations import Seconds
-from tenure._base.marks import Suspension
+from tenure._base.marks import Mark, Suspension
 from tenure._jobs.library_errors.provider_errors import (
     Verdict,
     find_delay,
@@ -84,7 +84,14 @@ class NotNow(Retry):
 
 
 class Permanent(Exception):
-    """Raise this in a handler to fail the occurrence without further attempts."""
+    """Raise this in a handler to fail the occurrence without further attempts. Its group, if any, continues."""
+
+
+def final_error(message: str) -> Permanent:
+    """Return a `Permanent` that Tenure raises in the handler's place. Unlike the handler's own, it stops a group."""
+    error = Permanent(message)
+    Mark.STOPS_GROUP.put_on(error)
+    return error
 
 
 def check_limit(limit: str | EllipsisType | None) -> str | EllipsisType | None:

@@ -15,7 +15,7 @@ from weakref import WeakKeyDictionary
 from tenure._base.runtime.host_process.executors import find_passed_context
 from tenure._base.runtime.host_process.inspection import list_stacks, refers_to, task_frames
 from tenure._base.runtime.host_process.tasks import read_context
-from tenure._jobs.handler_errors import Permanent
+from tenure._jobs.handler_errors import final_error
 from tenure._jobs.views import find_run
 from tenure._session.serving.handler_calls import HandlerCall
 
@@ -44,8 +44,8 @@ def fail_starting_run(error: RuntimeError) -> RuntimeError:
             run = context.copy().run(find_run)
             if run is not None and refers_to(frames, thread):
                 # A step that stored its result would be replayed without the effect.
-                context.copy().run(run.durable.reject, Permanent(str(error)))
-                run.rejections.setdefault("", Permanent(str(error)))
+                context.copy().run(run.durable.reject, final_error(str(error)))
+                run.rejections.setdefault("", final_error(str(error)))
     return error
 
 

@@ -11,7 +11,7 @@ from contextlib import asynccontextmanager
 from dataclasses import dataclass
 from typing import Any, TypeVar, cast
 
-from tenure._api.fencing import Right, effect_key, fence_name, raise_if_over, run_without_loop, stale_token_error
+from tenure._api.fencing import Right, effect_key, fence_names, raise_if_over, run_without_loop, stale_token_error
 from tenure._api.run import Run
 from tenure._base import errors
 from tenure._base.clock import now
@@ -54,8 +54,8 @@ async def enter(connection: Any, right: Right, *, key: str | None = None, name: 
     with a newer fencing token has written. With ``key``, returns `Done` if a transaction with that key has already
     committed; the caller must then change nothing. Otherwise returns None.
 
-    ``name`` is the fence's name, by default that of the job or the lease. All writers of the same data must use the
-    same name.
+    ``name`` is the fence's name, by default that of the run's group, the job or the lease. All writers of the same data
+    must use the same name.
 
     Transactions on one fence run one at a time, and each holder of a semaphore needs its own fence. Above READ
     COMMITTED, restart your transaction after a serialization failure (SQLSTATE 40001), as `once` does.
@@ -136,7 +136,13 @@ async def enter_fence(database: Database, right: Right, key: str | None, name: s
     """Call ``tenure.enter`` in the open transaction, and convert its SQL errors. `enter` describes the result."""
     raise_if_over(right)
     await database.refuse_autocommit()
-    name = name or fence_name(right)
+    *outer, last = fence_names(right, name)
+    for each in outer:
+        await _enter_one(database, right, None, each)
+    return await _enter_one(database, right, key, last)
+
+
+async def _enter_one(database: Database, right: Right, key: str | None, name: str) -> Done | None:
     trace = right.traceparent if isinstance(right, Run) else ""
     # This becomes a timeout, and Postgres takes 0 to mean none.
     left_ms = max(int((right.safe_until - now()) * 1000), 1)

@@ -8,7 +8,7 @@ from typing import Any
 
 from redis.exceptions import ClusterCrossSlotError, ResponseError
 
-from tenure._api.fencing import Right, effect_key, fence_name, raise_if_over, run_without_loop, stale_token_error
+from tenure._api.fencing import Right, effect_key, fence_names, raise_if_over, run_without_loop, stale_token_error
 from tenure._base import errors
 from tenure._base.durations import OVERLONG, Seconds, seconds
 from tenure._durable.default_keys import check_same_work
@@ -22,8 +22,8 @@ KEEP_S = 30 * 86_400
 # Lua's `unpack` handles fewer than 8,000 values.
 WORDS_MAX = 7_000
 
-# KEYS: the fence, the record that marks the commands as done, and then the commands' keys. Listing all keys lets Redis
-# Cluster reject keys in different hash slots before the script runs.
+# KEYS: two fences, which may be the same, the record that marks the commands as done, and then the commands' keys.
+# Listing all keys lets Redis Cluster reject keys in different hash slots before the script runs.
 # ARGV: the fencing token, the TTL of the fence in ms, the TTL of the record in ms (0 for no record), and then each
 # command, preceded by its length.
 # Tokens are compared as text, because Lua rounds large numbers. The corrections (integers.py) come last in the record,
@@ -31,12 +31,14 @@ WORDS_MAX = 7_000
 FENCED = (
     CALL_EXACTLY
     + """
-local newest, token = redis.call('GET', KEYS[1]), ARGV[1]
-if newest and (#newest > #token or (#newest == #token and newest > token)) then return {'stale', newest} end
-redis.call('SET', KEYS[1], token, 'PX', ARGV[2])
+for fence = 1, KEYS[1] == KEYS[2] and 1 or 2 do
+  local newest, token = redis.call('GET', KEYS[fence]), ARGV[1]
+  if newest and (#newest > #token or (#newest == #token and newest > token)) then return {'stale', newest} end
+  redis.call('SET', KEYS[fence], token, 'PX', ARGV[2])
+end
 
 local once, done, replies, corrections = ARGV[3] ~= '0', false, {}, nil
-local record = once and redis.call('GET', KEYS[2])
+local record = once and redis.call('GET', KEYS[3])
 if record then done, replies, corrections = cmsgpack.unpack(record) end
 corrections = corrections or {}
 if done then return {'done', {replies, corrections}} end
@@ -50,7 +52,7 @@ while at <= #ARGV and not failure do
   end
   at, number = last + 1, number + 1
 end
-if once then redis.call('SET', KEYS[2], cmsgpack.pack(not failure, replies, corrections), 'PX', ARGV[3]) end
+if once then redis.call('SET', KEYS[3], cmsgpack.pack(not failure, replies, corrections), 'PX', ARGV[3]) end
 if failure then return {'failed', {#replies, failure}} end
 return {'done', {replies, corrections}}
 """
@@ -61,8 +63,8 @@ async def write(redis: Any, right: Right, *commands: Command, name: str = "") ->
     """Run commands such as ``("SET", "report", text)`` atomically after a fencing check. Return the server's replies.
 
     ``right`` is a run or a lease. If a holder with a newer fencing token has written, this raises StaleToken and runs
-    no command. ``name`` is the fence's name, by default that of the job or the lease. All writers of the same keys must
-    use the same name.
+    no command. ``name`` is the fence's name, by default that of the run's group, the job or the lease. All writers of
+    the same keys must use the same name.
 
     In Redis Cluster, all keys must be in one hash slot. Use their hash tag as the name, such as ``name="{report}"`` for
     ``{report}:state``, and allow COMMAND INFO and COMMAND GETKEYS in the ACL.
@@ -113,13 +115,14 @@ async def _run_fenced(
     # A backfill has the same idempotency key as the original occurrence, but its default fence name may differ. Both
     # must find the same record, so the record's key includes the fence name only if the caller has set one.
     record = f"tenure:done:{name}:{key}" if name else f"tenure:done:{key}"
-    name = name or fence_name(right)
-    fence = f"tenure:fence:{name}"
+    names = fence_names(right, name)
+    fence = f"tenure:fence:{names[0]}"
+    own_keys = [fence, f"tenure:fence:{names[-1]}", record]
     # A script takes a flat list, so each command is preceded by its length.
     words = [word for command in commands for word in (len(command), *command)]
 
     async def run(keys: Sequence[object]) -> Any:
-        return await script(redis, FENCED, [fence, record, *keys], right.token, KEEP_S * 1000, keep_ms, *words)
+        return await script(redis, FENCED, [*own_keys, *keys], right.token, KEEP_S * 1000, keep_ms, *words)
 
     if is_cluster(redis):
         outcome, answer = await run(await find_keys(redis, fence, commands))
@@ -129,7 +132,7 @@ async def _run_fenced(
         except ClusterCrossSlotError:  # The server is a cluster node after all, and has run nothing.
             outcome, answer = await run(await find_keys(redis, fence, commands))
     if text(outcome) == "stale":
-        raise stale_token_error(name, right.token, int(answer))
+        raise stale_token_error(names[0], right.token, int(answer))
     if text(outcome) == "failed":
         done, why = answer
         raise ResponseError(f"command {done + 1} failed, after {done} had taken effect: {text(why)}")

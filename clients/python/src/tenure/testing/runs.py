@@ -22,6 +22,7 @@ from tenure._base import errors
 from tenure._base.amounts import NOTHING, Cost, Dollars
 from tenure._base.durations import Seconds, seconds
 from tenure._base.job_values.encoding import encode_job_value
+from tenure._base.names import group_name
 from tenure._base.raised import result_of
 from tenure._base.runtime.django_connections import share_transactions
 from tenure._base.serialization import encode_value
@@ -72,6 +73,8 @@ class Given(TypedDict, total=False):
     """The time limit for each attempt."""
     job: str
     """The job's name."""
+    group: str
+    """The value of ``run.group``. To test a group's order and holds, trigger the job in a `cluster`."""
     budget_usd: Dollars
     """The amount that each attempt may spend. The job's ``max_cost_micros`` and ``max_tokens`` apply as well."""
     budget_tokens: int
@@ -322,7 +325,8 @@ class _Case:
     def _new_history(self, sidecar: PretendSidecar) -> History:
         given = self.given
         due_ms = wall_ms("due", given["due"], self.spec.schedule.zone) if "due" in given else DUE_WALL_MS
-        history = History(sidecar.store, self.spec, first_run(self.job, self.spec, due_ms))
+        group = group_name(given.get("group"))
+        history = History(sidecar.store, self.spec, first_run(self.job, self.spec, due_ms, group=group))
         history.run.attempt = given.get("attempt", 1)
         history.run.checkpoint = encode_value(given.get("last_checkpoint"), "last_checkpoint")
         approve = given.get("approve", True)

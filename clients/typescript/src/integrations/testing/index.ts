@@ -7,11 +7,11 @@ import type { Agent } from "../../api/agent.js";
 import { registered, registeredLeaders } from "../../api/registry.js";
 import type { Handler } from "../../api/run.js";
 import { durable, election, jobs, metering, serveJobs } from "../../api/wiring.js";
-import { checkOptions } from "../../base/arguments.js";
+import { checkOptions, groupName } from "../../base/arguments.js";
 import { readJson } from "../../base/codec/json.js";
 import { decodeResult, decodeValue, encodeJobValue, encodeValue } from "../../base/codec/values.js";
 import { type Duration, toMs } from "../../base/durations.js";
-import { InvalidArgument } from "../../base/errors.js";
+import { ApprovalRejected, InvalidArgument } from "../../base/errors.js";
 import {
   type JobSpec,
   JobSpecSchema,
@@ -70,6 +70,8 @@ export interface RunHandlerOptions<Payload = unknown> extends Crashes {
    */
   attempts?: number;
   job?: string;
+  /** The value of `run.group`. To test a group's order and holds, trigger the job with `fakeJobs`. */
+  group?: string;
   due?: Date;
   zone?: string;
   timeout?: Duration;
@@ -128,6 +130,8 @@ function createHistory<Payload>(handler: Handler<Payload>, options: RunHandlerOp
   if (options.timeout !== undefined) spec.timeoutMs = BigInt(toMs(options.timeout, "timeout"));
   return new History(new Store(), spec, {
     job: options.job ?? known?.name.replace(/\*$/, "test") ?? "test",
+    group: groupName(options.group),
+    mayOverlap: !!options.group,
     dueWallMs: BigInt(options.due?.getTime() ?? Date.now()),
     zone: options.zone ?? spec.schedule?.zone,
     payload: options.payload === undefined ? spec.payload : encodeJobValue(options.payload, "payload"),
@@ -222,6 +226,8 @@ function checkCrashesHappened({ counts }: MemoryCluster, crashes: Crashes, resul
  * After `applyJob` or `editJob`, a job's occurrences queue, and wait for their budget, their deferrals and
  * `decideApproval`. Options that are not modelled are rejected with the reason NOT_IN_FAKE_CLUSTER.
  *
+ * In every job, the triggers of a `group` run in order, and wait behind a held one until `cancelOccurrence`.
+ *
  * Schedules never fire, nothing expires, a failed attempt is retried at once, and roles are not checked. `nextDue`,
  * `scheduleText`, `workers`, `freeSlots`, `runId`, `canRetry` and the `reason` of a failure or a wait stay empty.
  * The occurrences of a job share its effects with `scope: "job"`.
@@ -277,10 +283,13 @@ async function runTriggered(handler: Handler<never>, triggered: Triggered): Prom
   const attemptsMax = history.spec.retry?.attemptsMax ?? ATTEMPTS_DEFAULT;
   // Where deferrals take no time, this also ends a handler that always defers.
   const attempts = isApplied ? Number.POSITIVE_INFINITY : Math.max(attemptsMax, ATTEMPTS_DEFAULT);
-  const { state, result, notKept, error } = await runAttempts(handler, history, { attempts }, attemptsMax, triggered);
+  const ended = await runAttempts(handler, history, { attempts }, attemptsMax, triggered);
+  const { state, result, notKept, error, thrown } = ended;
+  const isDecided = triggered.isGivenUp || thrown instanceof ApprovalRejected;
+  const stopsGroup = !!history.run.group && !OUTCOMES[state] && !isDecided;
   return {
     state: OUTCOMES[state] ?? OccurrenceState.FAILED,
-    held: state === "held",
+    held: state === "held" || stopsGroup,
     result: encodeValue(result),
     resultType: chooseResultType(result, notKept),
     reason: notKept && `result_not_kept: ${notKept}`,
@@ -302,6 +311,7 @@ function check<Payload>(handler: Handler<Payload>, options: RunHandlerOptions<Pa
     payload: "any",
     schema: "any",
     job: "string",
+    group: "any",
     due: "object",
     zone: "string",
     timeout: "any",

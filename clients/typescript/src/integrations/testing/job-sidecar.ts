@@ -94,19 +94,30 @@ export class JobSidecar {
     return { tenant: "default", settings: { timeoutMs: 10_000 }, unary, session: async () => session } as never;
   }
 
-  /** Starts every attempt that can start. An applied job runs one occurrence at a time, started ones first. */
+  /**
+   * Starts every attempt that can start. A group runs one occurrence at a time. So does the rest of an applied job,
+   * started ones first.
+   */
   dispatch(): void {
     const active = this.#triggered.filter((each) => each.isActive);
-    const busy = new Set(active.filter(isRunning).map((each) => each.occurrence.job));
+    const busy = new Set(
+      active.filter((each) => isRunning(each) && !each.occurrence.group).map((each) => each.occurrence.job),
+    );
     active.sort((a, b) => Number(a.occurrence.state === PENDING) - Number(b.occurrence.state === PENDING));
     for (const each of active) {
-      const { job } = each.occurrence;
+      const { job, group } = each.occurrence;
       const applied = this.#applied.get(job);
-      if (each.isApplied && (busy.has(job) || !applied || this.isDisposed)) continue;
-      busy.add(job);
+      if (each.isApplied && (!applied || this.isDisposed)) continue;
+      if (group ? this.#queueOf(job, group)[0] !== each : each.isApplied && busy.has(job)) continue;
+      if (!group) busy.add(job);
       const { spec } = applied ?? each.history;
       each.tryStart(spec, this.#budgets.get(spec.budget ?? ""));
     }
+  }
+
+  #queueOf(job: string, group: string): Triggered[] {
+    const ofGroup = this.#occurrencesOf(job).filter((each) => each.occurrence.group === group);
+    return ofGroup.filter((each) => each.isUnfinished || each.occurrence.held);
   }
 
   #job(name: string): Stored | undefined {
@@ -172,7 +183,9 @@ export class JobSidecar {
       throw new TenureError(`job ${name} has a held occurrence or an effect in doubt`, { reason: "JOB_IN_DOUBT" });
     }
     this.#applied.set(name, undefined);
-    for (const each of own) if (each.isUnfinished) each.update({ state: CANCELLED, reason: "job_deleted" });
+    // The newest goes first, or its group would start it.
+    for (const each of own.toReversed())
+      if (each.isUnfinished) each.update({ state: CANCELLED, reason: "job_deleted" });
     if (!erase) return;
     for (const each of own) this.#store.erase(each.history.run.idempotencyKey);
     this.#triggered = this.#triggered.filter((each) => !own.includes(each));
@@ -182,7 +195,7 @@ export class JobSidecar {
     return { featureLevel: { level: FEATURE_LEVEL } };
   }
 
-  triggerJobOnce({ name, key, payload }: pb.TriggerJobOnceRequest) {
+  triggerJobOnce({ name, key, payload, group }: pb.TriggerJobOnceRequest) {
     if (!key.trim() || Buffer.byteLength(key) > 512) {
       throw new InvalidArgument("key must have 1 to 512 bytes, not only white space", { reason: "KEY_INVALID" });
     }
@@ -193,10 +206,10 @@ export class JobSidecar {
         "If this is new work, use a new key. If it is the same work, send the same payload as the first time";
       throw new RecordMismatch(message, { reason: "RECORD_MISMATCH", facts: { key, job: name } });
     }
-    return first ? { occurrence: first.occurrence, repeated: true } : this.triggerJob({ name, key, payload });
+    return first ? { occurrence: first.occurrence, repeated: true } : this.triggerJob({ name, key, payload, group });
   }
 
-  triggerJob({ name: job, key, payload }: { name: string; key?: string; payload?: Uint8Array }) {
+  triggerJob({ name: job, key, payload, group }: { name: string; key?: string; payload?: Uint8Array; group: string }) {
     const applied = this.#applied.get(job);
     const inCode = this.workers.jobs();
     if (!applied && (this.#applied.has(job) || !inCode.has(job))) throw noSuchJob(job);
@@ -214,10 +227,14 @@ export class JobSidecar {
     if (applied && wouldTrim) throw unsupported("more occurrences than historyCount");
 
     const fields = { job, dueWallMs: BigInt(Date.now()), sequence: ++this.#sequence, payload: payload ?? spec.payload };
-    const isFollowUp = !!applied && key === undefined && !payload && earlier.some((each) => each.isActive);
-    const waiting = earlier.find((each) => each.trigger.isFollowUp && each.occurrence.state === PENDING);
+    const queue = this.#queueOf(job, group);
+    const isBusy = !!group || (!!applied && queue.some((each) => each.isActive));
+    const isFollowUp = key === undefined && !payload && isBusy;
+    const candidates = group ? queue.slice(-1) : queue;
+    const waiting = candidates.find((each) => each.trigger.isFollowUp && each.occurrence.state === PENDING);
     if (isFollowUp && waiting) return { occurrence: waiting.occurrence };
-    const added = new Triggered(new History(this.#store, spec, fields), { key, payload, isFollowUp }, !!applied, this);
+    const history = new History(this.#store, spec, { ...fields, group, mayOverlap: !!group });
+    const added = new Triggered(history, { key, payload, isFollowUp }, !!applied, this);
     this.#triggered.push(added);
     added.ended = Promise.race([added.ended, run(added).then((outcome) => added.update(outcome))]);
     return { occurrence: added.occurrence };
@@ -247,8 +264,9 @@ export class JobSidecar {
     return { occurrence, checkpoint, explanation: explain(occurrence) };
   }
 
-  listOccurrences({ heldOnly }: pb.ListOccurrencesRequest) {
-    const found = this.#triggered.map((each) => each.occurrence).filter((each) => each.held || !heldOnly);
+  listOccurrences({ heldOnly, group }: pb.ListOccurrencesRequest) {
+    const all = this.#triggered.map((each) => each.occurrence);
+    const found = all.filter((each) => (each.held || !heldOnly) && (!group || each.group === group));
     return { occurrences: found.reverse().sort((a, b) => Number(a.job > b.job) - Number(a.job < b.job)) };
   }
 

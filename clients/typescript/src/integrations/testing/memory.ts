@@ -81,7 +81,7 @@ export class MemoryCluster {
       const answer = this.#answer(body, run);
       if (body.case === "completeRun" || body.case === "failRun") onEnd(body);
       if (body.case === "acknowledgeInterrupt") {
-        onEnd({ case: "failRun", value: create(FailRunRequestSchema, { spent: body.value.spent }) });
+        onEnd({ case: "failRun", value: create(FailRunRequestSchema, { spent: body.value.spent, stopsGroup: true }) });
       }
       if (answer !== CRASH) {
         return create(OperationResultSchema, { outcome: { case: name, value: answer } as never }).outcome.value;

@@ -36,8 +36,8 @@ export class Triggered {
     readonly isApplied: boolean,
     private readonly cluster: { hasApprover: boolean; dispatch(): void },
   ) {
-    const { job, dueWallMs, sequence } = history.run;
-    this.occurrence = create(pb.OccurrenceSchema, { job, dueWallMs, sequence, state: PENDING, cost: {} });
+    const { job, dueWallMs, sequence, group } = history.run;
+    this.occurrence = create(pb.OccurrenceSchema, { job, dueWallMs, sequence, group, state: PENDING, cost: {} });
     this.ended = new Promise((resolve) => (this.#onEnd = resolve));
   }
 
@@ -48,6 +48,11 @@ export class Triggered {
   /** True if the job's other occurrences must wait for this one. */
   get isActive(): boolean {
     return this.isUnfinished && !this.requests.size;
+  }
+
+  /** True if the handler's own `Permanent` has ended the last attempt. */
+  get isGivenUp(): boolean {
+    return this.#failure?.retryable === false && !this.#failure.stopsGroup;
   }
 
   get hasOwnPayload(): boolean {
@@ -120,7 +125,7 @@ export class Triggered {
   }
 
   cancel(): void {
-    if (!this.isUnfinished && this.occurrence.state !== UNKNOWN) return;
+    if (!this.isUnfinished && this.occurrence.state !== UNKNOWN && !this.occurrence.held) return;
     this.history.cancellation.abort();
     this.update();
   }

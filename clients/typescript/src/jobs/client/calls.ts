@@ -1,6 +1,6 @@
 /** Applying, editing, triggering and deleting jobs, and retrying and cancelling their occurrences. */
 
-import { checkOptions, entries, jobName, text, time, whole } from "../../base/arguments.js";
+import { checkOptions, entries, groupName, jobName, text, time, whole } from "../../base/arguments.js";
 import { audit, CHANGE_OPTIONS, type ChangeOptions, defaultActor } from "../../base/audit.js";
 import { now } from "../../base/clock.js";
 import { encodeJobValue } from "../../base/codec/values.js";
@@ -15,6 +15,9 @@ import type { AppliedOptions } from "../definitions/options.js";
 import { buildSpec, texts } from "../definitions/spec.js";
 import { fetchJob, type Occurrence, occurrences, toOccurrence } from "./listing.js";
 import { select } from "./results.js";
+
+const NO_GROUPS =
+  "this sidecar is too old for group, so nothing was triggered. Upgrade it as docs/operate/upgrade.md describes";
 
 export interface ApplyOptions extends AppliedOptions, Omit<ChangeOptions, "reason"> {
   /** Fails with the reason JOB_REVISION_MISMATCH unless the job has this revision. 0 requires that it does not exist. */
@@ -50,6 +53,13 @@ export interface TriggerOptions extends ChangeOptions {
    * the first occurrence with `repeated` set, or rejects with `RecordMismatch` if the payload differs.
    */
   key?: string;
+  /**
+   * The triggers of one group, such as "ticket-7", run one at a time, in the order of their arrival. Groups run in
+   * parallel. An occurrence that ends without success is held and stops its group, unless its handler has thrown
+   * `Permanent` or a person has cancelled or rejected it. Without a payload or a key, triggers share their group's last
+   * occurrence until it starts. A name has 1 to 256 bytes.
+   */
+  group?: string;
   /** How long to keep `key`, at most 90 days. Defaults to 30 days. */
   retention?: Duration;
   /** Throws an error with the reason SKIPPED if the occurrence will not run. By default, that logs a warning. */
@@ -142,6 +152,7 @@ export async function triggerJob(
   checkOptions(options, "triggerJob", {
     payload: "any",
     key: "string",
+    group: "any",
     retention: "any",
     mustRun: "boolean",
     despitePause: "boolean",
@@ -155,13 +166,19 @@ export async function triggerJob(
   const request = {
     name: jobName(name, connection.tenant),
     payload: payload == null ? undefined : encodeJobValue(payload, "payload"),
+    group: groupName(options.group),
     despitePause: options.despitePause,
     traceparent,
     ...audit(options, "triggered"),
   };
-  const response = await (key === undefined
-    ? connection.unary(JobService.method.triggerJob, { ...request, followUp: !request.payload }, { signal })
-    : connection.unary(JobService.method.triggerJobOnce, { ...request, key, retentionMs }, { signal }));
+  const sent =
+    key === undefined
+      ? connection.unary(JobService.method.triggerJob, { ...request, followUp: !request.payload }, { signal })
+      : connection.unary(JobService.method.triggerJobOnce, { ...request, key, retentionMs }, { signal });
+  const response = await sent.catch((error) => {
+    const isTooOld = request.group && error instanceof InvalidArgument && error.reason === "UNKNOWN_FIELD";
+    throw isTooOld ? new InvalidArgument(NO_GROUPS, { reason: error.reason, facts: error.facts }) : error;
+  });
   const repeated = "repeated" in response && response.repeated;
   const found = { ...toOccurrence(response.occurrence as OccurrenceMessage), repeated };
   if (found.state === "skipped" || found.state === "missed") {

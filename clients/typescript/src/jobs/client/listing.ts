@@ -1,6 +1,6 @@
 /** Paged listing of jobs and occurrences. */
 
-import { checkOptions, jobName, time, wrongValue } from "../../base/arguments.js";
+import { checkOptions, groupName, jobName, time, wrongValue } from "../../base/arguments.js";
 import { type Duration, toMs } from "../../base/durations.js";
 import * as pb from "../../base/generated/tenure/v1/job_pb.js";
 import type { Connection } from "../../session/connection/types.js";
@@ -30,8 +30,10 @@ export interface Occurrence {
   readonly ended: Date | undefined;
   /** The number of consecutive missed due times that this entry stands for. */
   readonly count: number;
-  /** True if the occurrence is held for review. */
+  /** True if the occurrence is held for review: its outcome is unknown, or it stops its group. */
   readonly held: boolean;
+  /** The trigger's group, or "" if it has none. */
+  readonly group?: string;
   readonly cost: { usd: number; tokens: number };
   readonly approvalId: string;
   /** True while the occurrence cannot start, because its budget has too little left. */
@@ -76,6 +78,8 @@ export interface OccurrenceFilter {
   since?: Date | Duration;
   /** Selects the occurrences that are held for review. */
   heldOnly?: boolean;
+  /** Selects the triggers of one group. */
+  group?: string;
   signal?: AbortSignal;
 }
 
@@ -113,6 +117,7 @@ export function toOccurrence(message: pb.Occurrence): Occurrence {
     retries,
     waitsForBudget: message.waitsForBudget ?? false,
     lostSteps: message.lostSteps,
+    group: message.group,
     repeated: false,
     ref: `${job}@${message.dueWallMs}.${message.sequence}`,
     due: new Date(Number(message.dueWallMs)),
@@ -192,7 +197,13 @@ export async function* occurrences(
   job: string,
   filter: OccurrenceFilter = {},
 ): AsyncGenerator<Occurrence, void> {
-  checkOptions(filter, "occurrences", { state: "any", since: "any", heldOnly: "boolean", signal: "signal" });
+  checkOptions(filter, "occurrences", {
+    state: "any",
+    since: "any",
+    heldOnly: "boolean",
+    group: "any",
+    signal: "signal",
+  });
   const own = jobName(job, connection.tenant);
   const states = [filter.state ?? []].flat().map(numberOfState);
   const since = filter.since ?? new Date(0);
@@ -204,6 +215,7 @@ export async function* occurrences(
     ...jobs,
     state: states.length === 1 ? states[0] : undefined,
     heldOnly: filter.heldOnly,
+    group: groupName(filter.group),
     endedSinceWallMs: BigInt(Math.max(sinceMs, 0)),
     pageSize: PAGE_SIZE,
   };

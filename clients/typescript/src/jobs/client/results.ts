@@ -115,7 +115,7 @@ function readResult(message: OccurrenceMessage, explanation: string): unknown {
   const { remembered } = message;
   const isUnsuccessful = remembered && remembered.state > OccurrenceState.SUCCEEDED;
   const known = isUnsuccessful ? { ...message, state: remembered.state, reason: remembered.reason } : message;
-  const { ref, state, reason: why, error, held } = toOccurrence(known);
+  const { ref, state, reason: why, error, held, group } = toOccurrence(known);
   const facts = { ref, state, why, error };
   if (message.resultType === ResultType.NOT_KEPT) {
     const text = why.startsWith("result_not_kept")
@@ -126,7 +126,10 @@ function readResult(message: OccurrenceMessage, explanation: string): unknown {
   if (state !== "succeeded") {
     const reason = held ? "HELD" : state.toUpperCase();
     const ErrorClass = ERRORS[state] ?? OccurrenceUnknown;
-    throw new ErrorClass(`occurrence ${ref}: ${explanation}`, { reason, facts });
+    const text = `occurrence ${ref}: ${explanation}`;
+    if (!held || !group) throw new ErrorClass(text, { reason, facts });
+    const stopped = `Its group ${JSON.stringify(group)} is stopped until it is retried or given up`;
+    throw new ErrorClass(`${text}. ${stopped}`, { reason, facts: { ...facts, group } });
   }
   return decodeResult(message);
 }

@@ -43,7 +43,7 @@ from tenure._api.jobs.payloads import encode_payload
 from tenure._api.jobs.results import check_key, read_result, select_occurrence, wait_for_outcome
 from tenure._base import errors
 from tenure._base.durations import Seconds, milliseconds, parse_milliseconds, seconds
-from tenure._base.names import job_name, normalize_name
+from tenure._base.names import group_name, job_name, normalize_name
 from tenure._session.connection.connection import Connection
 from tenure._session.connection.session import APPLY_JOBS, GET_JOB, TRIGGER
 from tenure._session.connection.unary import Stub, call_unary
@@ -69,6 +69,9 @@ CHANGE_REASON = "changed by a program"
 SWITCH_EXPIRY_MAX_MS = 31 * 86_400_000
 # The states of a triggered occurrence that will not run.
 NOT_RUN_STATES = ("skipped", "missed")
+NO_GROUPS = (
+    "this sidecar is too old for group, so nothing was triggered. Upgrade it as docs/operate/upgrade.md describes"
+)
 
 
 class JobDecorator:
@@ -413,6 +416,7 @@ class JobCalls:
         *,
         payload: object = None,
         key: str | None = None,
+        group: str | None = None,
         retention_ms: int | timedelta | None = None,
         must_run: bool = False,
         despite_pause: bool = False,
@@ -435,6 +439,14 @@ class JobCalls:
         repeat starts nothing: it returns the first occurrence with ``repeated`` set, or raises RecordMismatch if the
         payload differs. The key is kept for 30 days, or for ``retention_ms``, which can be up to 90 days.
 
+        The triggers of one ``group``, such as "ticket-7", run one at a time, in the order of their arrival. Groups run
+        in parallel. An occurrence that ends without success is held and stops its group, unless its handler has raised
+        `Permanent` or a person has cancelled or rejected it. Without a payload or a key, triggers share their group's
+        last occurrence until it starts. A name has 1 to 256 bytes.
+
+        A paused job queues a trigger that has a key or a group. Any other raises SwitchedOff, as all do during a drain,
+        a kill or the pause after a restore.
+
         The new occurrence has new idempotency keys, so it repeats any effects that a failed occurrence had already
         completed. To avoid that, use `retry_job`.
         """
@@ -445,6 +457,7 @@ class JobCalls:
             "actor": resolve_actor(actor),
             "reason": reason,
             "payload": encoded,
+            "group": group_name(group),
             "despite_pause": despite_pause,
             "traceparent": current_traceparent(),
         }
@@ -470,6 +483,10 @@ class JobCalls:
             if not await self._state.wait_for_definition(fields["name"], timeout):
                 raise
             response = await send()
+        except errors.InvalidArgument as error:
+            if not group or error.reason != "UNKNOWN_FIELD":
+                raise
+            raise errors.InvalidArgument(NO_GROUPS, reason=error.reason, facts=error.facts) from error
         found = occurrence_info(response.occurrence, repeated=key is not None and response.repeated)
         if found.state in NOT_RUN_STATES:
             message = f"job {found.job!r} was triggered, but will not run: {found.state} ({found.reason})"
@@ -490,7 +507,8 @@ class JobCalls:
 
         Other outcomes raise OccurrenceFailed, OccurrenceCancelled, Skipped or OccurrenceUnknown. Raises ResultNotKept
         if the result was not stored or has left the history, and NotFound if the key is unknown. While a trigger's key
-        is remembered, the error says how and when its work ended.
+        is remembered, the error says how and when its work ended. If the occurrence is held, the error's reason is
+        ``HELD``, and ``facts["group"]`` names any group that it stops.
         """
         request = select_occurrence(occurrence, key, self._connection.options.tenant)
         return read_result(await wait_for_outcome(self._connection, request, seconds(timeout, "timeout")))
@@ -521,7 +539,8 @@ class JobCalls:
 
         A waiting occurrence ends at once, and its approval requests are withdrawn. A running one stays "running" until
         its handler has stopped: a begun effect may finish within the job's ``interrupt_grace``. With an effect in
-        doubt, it is held, and ends cancelled once that is settled. A finished occurrence is returned as it is.
+        doubt, it is held, and ends cancelled once that is settled. A failure that stops its group is given up, so that
+        the group continues. Any other finished occurrence is returned as it is.
         """
         which = select_occurrence(occurrence, None, self._connection.options.tenant)
         request = job_pb2.InterruptRunRequest(
@@ -631,6 +650,7 @@ class JobCalls:
         *,
         limit: int | None = None,
         held_only: bool = False,
+        group: str | None = None,
         state: str | Collection[str] | None = None,
         since: datetime | Seconds | None = None,
         timeout: Seconds | None = None,
@@ -639,10 +659,11 @@ class JobCalls:
 
         A ``job`` that contains ``*`` is a shell-style pattern, and the result is then ordered by job name first.
         ``state`` selects one or several states, such as "failed". ``since`` selects the occurrences that ended since a
-        time, or within a duration such as "2h". ``held_only`` selects those that are held for review.
+        time, or within a duration such as "2h". ``held_only`` selects those that are held for review, and ``group``
+        the triggers of one group.
         """
         own = job_name(job, self._connection.options.tenant)
-        wanted = OccurrenceFilter(own, parse_states(state), parse_since(since), held_only)
+        wanted = OccurrenceFilter(own, parse_states(state), parse_since(since), held_only, group_name(group))
         found: list[OccurrenceInfo] = []
         # A pattern is matched in the client, so a page of ``limit`` rows may have too few matches.
         page_size = PAGE_SIZE_MAX if limit is None or "*" in own else limit

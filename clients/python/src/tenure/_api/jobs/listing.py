@@ -32,6 +32,7 @@ class OccurrenceFilter:
     states: tuple[str, ...] = ()
     since_ms: int = 0
     held_only: bool = False
+    group: str = ""
 
     def accepts(self, occurrence: OccurrenceInfo) -> bool:
         if self.states and occurrence.state not in self.states:
@@ -85,6 +86,7 @@ async def iterate_occurrences(
         tenant=connection.options.tenant,
         page_size=min(page_size, PAGE_SIZE_MAX),
         held_only=wanted.held_only,
+        group=wanted.group,
         ended_since_wall_ms=wanted.since_ms,
     )
     if "*" in wanted.job:

@@ -482,7 +482,7 @@ class OccurrenceInfo:
     count: int
     """The number of consecutive missed due times that this entry stands for."""
     held: bool
-    """True if the occurrence is held for review."""
+    """True if the occurrence is held for review: its outcome is unknown, or it stops its group."""
     cost: Cost = NOTHING
     """The total cost of the finished attempts."""
     approval_id: str = ""
@@ -503,6 +503,8 @@ class OccurrenceInfo:
     """The latest checkpoint, also between runs. Only `get_occurrence` sets it."""
     waits_for_budget: bool = False
     """True while the occurrence cannot start, because its budget has too little left."""
+    group: str = ""
+    """The trigger's group, or "" if it has none."""
 
     @property
     def ref(self) -> str:
@@ -559,6 +561,7 @@ def occurrence_info(message: job_pb2.Occurrence, *, repeated: bool = False, chec
         repeated=repeated,
         checkpoint=checkpoint,
         waits_for_budget=message.waits_for_budget,
+        group=message.group,
     )
 
 

@@ -112,6 +112,9 @@ def read_result(response: job_pb2.GetOccurrenceResponse) -> Any:
         raise errors.ResultNotKept(message, reason="RESULT_NOT_KEPT", facts=facts)
     if found.state != "succeeded":
         message = f"occurrence {found.ref}: {response.explanation}"
+        if found.held and found.group:
+            message += f". Its group {found.group!r} is stopped until it is retried or given up"
+            facts["group"] = found.group
         reason = "HELD" if found.held else found.state
         raise _ERRORS.get(found.state, errors.OccurrenceUnknown)(message, reason=reason.upper(), facts=facts)
     return _decode_result(found.result, kind)

@@ -22,7 +22,7 @@ RESTARTS_MAX = 25
 _NOT_DONE = (dedup_pb2.RECORD_STATE_RETRYABLE, dedup_pb2.RECORD_STATE_FAILED)
 
 
-def first_run(job: str, spec: job_pb2.JobSpec, due_ms: int, sequence: int = 0) -> job_pb2.Run:
+def first_run(job: str, spec: job_pb2.JobSpec, due_ms: int, sequence: int = 0, group: str = "") -> job_pb2.Run:
     """Return a run with the fields that are the same for all attempts of an occurrence."""
     digest = blake2b(f"{job}\0{due_ms}\0{sequence}".encode(), digest_size=12).hexdigest()
     name = re.sub("[^A-Za-z0-9]", "-", job[:40]).strip("-") or "job"
@@ -33,6 +33,8 @@ def first_run(job: str, spec: job_pb2.JobSpec, due_ms: int, sequence: int = 0) -
         attempt=1,
         due_wall_ms=due_ms,
         sequence=sequence,
+        group=group,
+        may_overlap=bool(group),
         origin=job_pb2.OCCURRENCE_ORIGIN_TRIGGER if sequence else job_pb2.OCCURRENCE_ORIGIN_SCHEDULE,
         idempotency_key=f"{name}-{due_ms}-{digest}",
         zone=spec.schedule.zone or "UTC",

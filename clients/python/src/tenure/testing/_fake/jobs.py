@@ -1,7 +1,7 @@
 """Jobs in the fake sidecar.
 
-Triggered occurrences run, stay queued through a pause, are retried, and can be held for review.
-Schedules are validated but never fire.
+Triggered occurrences run, stay queued through a pause, are retried, and can be held for review. Groups follow
+``sidecar/core/jobs/trigger_groups.py``. Schedules are validated but never fire.
 """
 
 from __future__ import annotations
@@ -30,12 +30,23 @@ from tenure.testing._fake.checks import (
     unsupported_error,
 )
 from tenure.testing._fake.history import History, first_run
-from tenure.testing._fake.lifecycle import CANCELLED, FAILED, OVER_CAP, RETRYING, SUCCEEDED, Attempt, Outcome, Report
+from tenure.testing._fake.lifecycle import (
+    CANCELLED,
+    FAILED,
+    OVER_CAP,
+    RETRYING,
+    SUCCEEDED,
+    UNKNOWN,
+    Attempt,
+    Outcome,
+    Report,
+    stops_group,
+)
 from tenure.testing._fake.options import check_can_trigger
 from tenure.testing._fake.runs import FakeRuns
 from tenure.testing._fake.sessions import Session, until
 from tenure.testing._fake.specs import check_spec, shortest_gap_ms
-from tenure.testing._fake.switches import KILL
+from tenure.testing._fake.switches import KILL, PAUSE
 from tenure.v1 import dedup_pb2, job_pb2
 
 log = logging.getLogger("tenure.testing")
@@ -43,6 +54,7 @@ log = logging.getLogger("tenure.testing")
 NO_SCHEDULES = "schedules never fire in the fake cluster. Use tenure.testing.run(), or tenure.testing.sidecar()"
 PENDING = job_pb2.OCCURRENCE_STATE_PENDING
 RUNNING = job_pb2.OCCURRENCE_STATE_RUNNING
+SKIPPED = job_pb2.OCCURRENCE_STATE_SKIPPED
 _QUEUED = (PENDING, RETRYING)
 _UNFINISHED = (*_QUEUED, RUNNING)
 _START_ORDER = {RUNNING: 0, RETRYING: 1}
@@ -53,6 +65,8 @@ class _Triggered:
     occurrence: job_pb2.Occurrence
     history: History
     has_own_payload: bool
+    turn: int  # the smallest starts first
+    is_behind: bool  # it has a group, and is not the one that may run
     backoff: object = None  # identifies the delay that the next attempt waits for
     is_follow_up: bool = False
     is_woken: bool = False  # a wake has come during the latest run
@@ -71,6 +85,7 @@ class FakeJobs(FakeRuns):
         self._from_code: set[str] = set()
         self._triggered: list[_Triggered] = []
         self._sequences = itertools.count(1)
+        self._turns = itertools.count()
         self._keys: dict[tuple[str, str, str], tuple[bytes | None, job_pb2.Occurrence]] = {}  # by tenant, job and key
 
     # ---- definitions -------------------------------------------------------------------------------------------
@@ -239,6 +254,7 @@ class FakeJobs(FakeRuns):
 
     async def _call_list_occurrences(self, request: job_pb2.ListOccurrencesRequest, context: Any) -> Any:
         found = [each for each in self._occurrences(request.job) if each.held or not request.held_only]
+        found = [each for each in found if request.group in ("", each.group)]
         # The client applies the state and the pattern itself.
         found = [each for each in found if each.ended_wall_ms >= request.ended_since_wall_ms]
         found = sorted((each for each in found if each.tenant == request.tenant), key=lambda each: each.job)
@@ -310,10 +326,11 @@ class FakeJobs(FakeRuns):
         self._claim(request.tenant, "job", request.job)
         occurrence = triggered.occurrence
         history = triggered.history
+        is_known_hold = occurrence.held and (occurrence.state != UNKNOWN or occurrence.reason.startswith("effect"))
         if occurrence.state == RUNNING and not history.run.interrupted:
             self.interrupt(history.run, causes.CANCELLED, with_defaults(history.spec).interrupt_grace_ms)
         # Any other hold stays, because work may have happened without a record.
-        elif occurrence.state in _QUEUED or (occurrence.held and occurrence.reason.startswith("effect")):
+        elif occurrence.state in _QUEUED or is_known_hold:
             outcome = Outcome(CANCELLED, causes.CANCELLED)
             if self.effects_in_doubt(occurrence.idempotency_key):
                 history.attempts[-1] = Attempt(job_pb2.AcknowledgeInterruptRequest(), causes.CANCELLED, in_doubt=True)
@@ -379,22 +396,29 @@ class FakeJobs(FakeRuns):
         if switch is not None:
             if request.despite_pause:
                 raise unsupported_error("despite_pause")
-            raise self._switched_off_error(switch)
+            can_wait = request.group or isinstance(request, job_pb2.TriggerJobOnceRequest)
+            if switch.mode != PAUSE or not can_wait:
+                raise self._switched_off_error(switch)
 
-        run = first_run(name, spec, self.wall_ms(), sequence=next(self._sequences))
+        run = first_run(name, spec, self.wall_ms(), next(self._sequences), request.group)
         run.tenant = tenant
-        shared = ("tenant", "job", "due_wall_ms", "sequence", "origin", "idempotency_key")
+        shared = ("tenant", "job", "due_wall_ms", "sequence", "origin", "idempotency_key", "group")
         occurrence = job_pb2.Occurrence(state=PENDING, **{key: getattr(run, key) for key in shared})
-        triggered = _Triggered(occurrence, History(self.store, spec, run), request.HasField("payload"))
-        active = (each for each in self._occurrences(name) if each.state in _UNFINISHED)
+        history = History(self.store, spec, run)
+        triggered = _Triggered(occurrence, history, request.HasField("payload"), next(self._turns), bool(run.group))
+        active = (each for each in self._occurrences(name) if each.state in _UNFINISHED and not each.group)
         if triggered.has_own_payload:
             run.payload = request.payload
+        elif run.group:
+            last = self._collect_groups().get((name, run.group), [None])[-1]
+            if last and last.occurrence.state == PENDING and not (last.has_own_payload or last.occurrence.attempt):
+                return self._describe_occurrence(last.occurrence)
         elif any(not self._history_of(each).open_requests for each in active):
             if spec.overlap_policy > job_pb2.OVERLAP_POLICY_SKIP:
                 raise unsupported_error("overlap policies other than skip")
             waiting = (each.occurrence for each in self._triggered if each.is_follow_up)
             if not request.follow_up:
-                self._apply_outcome(triggered, Outcome(job_pb2.OCCURRENCE_STATE_SKIPPED, "overlap"))
+                self._apply_outcome(triggered, Outcome(SKIPPED, "overlap"))
             elif found := next((each for each in waiting if each.job == name and each.state == PENDING), None):
                 return self._describe_occurrence(found)
             triggered.is_follow_up = True
@@ -402,29 +426,49 @@ class FakeJobs(FakeRuns):
         self._dispatch()
         return self._describe_occurrence(occurrence)
 
+    def _collect_groups(self) -> dict[tuple[str, str], list[_Triggered]]:
+        """Return the unfinished and held occurrences by job and group, oldest first."""
+        queues: dict[tuple[str, str], list[_Triggered]] = {}
+        for each in self._triggered:
+            occurrence = each.occurrence
+            if occurrence.group and (occurrence.held or occurrence.state in _UNFINISHED):
+                queues.setdefault((occurrence.job, occurrence.group), []).append(each)
+        return queues
+
+    def _advance_groups(self) -> None:
+        """Let the oldest occurrence of each idle group run, after those of the job that are already waiting."""
+        for (job, _), queue in self._collect_groups().items():
+            is_idle = all(each.is_behind for each in queue)
+            if is_idle and not queue[0].occurrence.held and self._strongest_switch(job) is None:
+                queue[0].is_behind = False
+                queue[0].turn = next(self._turns)
+
     def _dispatch(self) -> None:
         """Start every queued occurrence that can start."""
-        unfinished: dict[str, int] = {}  # the number of each job's unfinished occurrences that the loop has seen
+        self._advance_groups()
+        unfinished: dict[str, int] = {}  # how many of each job's unfinished occurrences without a group were seen
         # Occurrences that have started come first, because they keep their slots between attempts.
-        for each in sorted(self._triggered, key=lambda each: _START_ORDER.get(each.occurrence.state, 2)):
+        for each in sorted(self._triggered, key=lambda each: (_START_ORDER.get(each.occurrence.state, 2), each.turn)):
             occurrence = each.occurrence
             job = each.occurrence.job
             history = each.history
-            if occurrence.state not in _UNFINISHED or history.open_requests:
+            if occurrence.state not in _UNFINISHED or history.open_requests or each.is_behind:
                 continue
-            unfinished[job] = unfinished.get(job, 0) + 1
+            slots_kept = 0 if occurrence.group else 1
+            unfinished[job] = unfinished.get(job, 0) + slots_kept
             is_ready = occurrence.state in _QUEUED and each.backoff is None
             if not is_ready or self._strongest_switch(job) is not None:
                 continue
             free_workers = [session_id for session_id, slots in self._workers(job).items() if slots]
             history.spec = self.jobs.get(job, history.spec)
             concurrent_max = history.spec.concurrent_max or 1
-            if not free_workers or unfinished[job] > concurrent_max:
+            is_full = 0 < history.spec.concurrent_max <= sum(run.job == job for run in self.runs.values())
+            if not free_workers or is_full or (slots_kept and unfinished[job] > concurrent_max):
                 continue
             history.cap.start_attempt(history.spec)
             if history.cap.error:  # Earlier attempts have used up the job's cap.
                 self._apply_outcome(each, Outcome(FAILED, OVER_CAP, error=history.cap.error))
-                unfinished[job] -= 1
+                unfinished[job] -= slots_kept
             else:
                 occurrence.waits_for_budget = not self._reserve_funds(history)
                 if not occurrence.waits_for_budget:
@@ -475,8 +519,11 @@ class FakeJobs(FakeRuns):
             self._retry(each, 0 if skips_delay else outcome.delay_ms)
         elif outcome.state != PENDING:
             each.history.open_requests.clear()
+            if occurrence.group:
+                each.is_behind = True  # A retry must wait for whichever is running by then.
+                occurrence.held |= stops_group(outcome, each.history.attempts)
             if standing := self.store.scope.occurrences.get(occurrence.idempotency_key):
-                standing.is_open = outcome.held
+                standing.is_open = occurrence.held
 
     def _retry(self, each: _Triggered, wait_ms: float) -> None:
         def ready() -> None:
@@ -493,13 +540,15 @@ class FakeJobs(FakeRuns):
             if each.occurrence.idempotency_key == self.store.occurrence_of.get(record.key):
                 if each.occurrence.state == RUNNING:
                     each.history.attempts[-1].skipped_effect = True
-                elif each.occurrence.held and each.history.continue_if_resolved():
+                elif each.occurrence.state == UNKNOWN and each.history.continue_if_resolved():
                     self._apply_outcome(each, each.history.outcome)
+                    self._dispatch()
 
     def _cancel_queued(self, job: str, reason: str) -> None:
         for each in self._triggered:
             if job in ("", each.occurrence.job) and each.occurrence.state in _QUEUED:
-                self._apply_outcome(each, Outcome(CANCELLED, reason))
+                is_skipped = reason == "killed" and each.occurrence.state == PENDING
+                self._apply_outcome(each, Outcome(SKIPPED if is_skipped else CANCELLED, reason))
 
     def _is_job(self, name: str) -> bool:
         # A test may serve or run a job without defining it.

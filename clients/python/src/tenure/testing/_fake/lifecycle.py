@@ -52,6 +52,7 @@ class Attempt:
     over_cap: bool = False  # the job's own cap denied the attempt a larger allowance
     cap_error: str = ""  # the error for the occurrence, if nothing of the cap is left
     may_restart: bool = True  # False after too many attempts in a row that only replayed errors
+    is_rejected: bool = False  # a person's rejection of a call has ended the attempt
     exempt: bool = False  # a failure does not count against ``attempts_max``
 
     @property
@@ -130,6 +131,13 @@ def decide_outcome(spec: job_pb2.JobSpec, attempts: Sequence[Attempt]) -> Outcom
     if isinstance(last.report, job_pb2.CompleteRunRequest):
         return _after_success(last)
     return _after_failure(spec, attempts)
+
+
+def stops_group(outcome: Outcome, attempts: Sequence[Attempt]) -> bool:
+    """Return whether a group must wait for an occurrence that has ended, because nobody has decided to give it up."""
+    if outcome.reason == "not retryable":
+        return attempts[-1].failure.stops_group and not attempts[-1].is_rejected
+    return outcome.state != SUCCEEDED and outcome.reason not in ("holder_lost", "cancelled", "job_deleted")
 
 
 def _after_success(last: Attempt) -> Outcome:

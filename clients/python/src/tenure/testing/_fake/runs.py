@@ -125,6 +125,9 @@ class FakeRuns(FakeRecords):
         return job_pb2.SaveStepResponse()
 
     def _report_calls(self, session: Session, number: int, request: job_pb2.ReportCallsRequest) -> Any:
+        if (history := self._histories.get(request.run_id)) is not None:
+            rejected = {each.effect for each in history.run.decisions if not each.approved and each.actor}
+            history.attempts[-1].is_rejected |= any(call.fatal and call.key in rejected for call in request.calls)
         return job_pb2.ReportCallsResponse()
 
     def _get_step(self, session: Session, number: int, request: job_pb2.GetStepRequest) -> Any:

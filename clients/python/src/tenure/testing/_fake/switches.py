@@ -10,6 +10,7 @@ from tenure.testing._fake.sessions import FakeSessions, Session
 from tenure.v1 import cluster_pb2, session_pb2, switch_pb2
 
 KILL = switch_pb2.SWITCH_MODE_KILL
+PAUSE = switch_pb2.SWITCH_MODE_PAUSE
 FEATURE_LEVEL = 11  # whose rules the doubles follow
 
 
