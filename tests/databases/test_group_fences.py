@@ -51,7 +51,7 @@ class Support:
 async def support(address, url):
     async with tenure.connect(address) as client, AsyncExitStack() as stack:
         made = Support(client, address, url, stack)
-        await client.apply_job(made.job, attempts_max=1, **JOB)
+        await client.apply_job(made.job, **JOB | {"attempts_max": 1})
         yield made
 
 

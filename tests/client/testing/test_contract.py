@@ -68,12 +68,12 @@ async def test_repeated_key_starts_one_occurrence(
         await other.trigger_job(name, key="a")
     for job in (name, f"{name}-2"):
         await client.apply_job(job, payload="default", **JOB)
-    pause = await client.set_switch("pause", "test", job=name)
+    drain = await client.set_switch("drain", "test", job=name)
     with rejected(tenure.SwitchedOff, "SWITCHED_OFF"):
         await other.trigger_job(name, key="a")
     with rejected(tenure.NotFound, "RECORD_NOT_FOUND"):
         await other.wait_for_result(name, key="a")
-    await client.clear_switch(pause.switch_id, "test")
+    await client.clear_switch(drain.switch_id, "test")
 
     same = await asyncio.gather(*(each.trigger_job(name, key="a") for each in (client, other) * 5))
     assert len({each.ref for each in same}) == [each.repeated for each in same].count(False) == 1
