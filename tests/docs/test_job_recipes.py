@@ -3,6 +3,8 @@
 import asyncio
 import os
 import sys
+import time
+from types import SimpleNamespace
 
 import pytest
 import tenure
@@ -39,60 +41,98 @@ async def create_budgets(address, *customers):
             await client.set_budget(f"customer:{customer}", usd="50/month")
 
 
+class Editor:
+    """One document, and the recipe's program, whose clock only the test moves."""
+
+    def __init__(self, address):
+        self.agent = tenure.Agent("indexer", address, slots=2)
+        self.now = time.time()
+        self.edited_at = 0
+        self.version = 0
+        self.indexed = []
+        self.may_finish = asyncio.Event()
+
+    async def load(self):
+        names = {"load_document": self.load_document, "index_document": self.index_document}
+        clock = SimpleNamespace(time=lambda: self.now)
+        source = block("guide/jobs.md", "async def on_edit")
+        self.program = await execute(source, tenure=tenure, agent=self.agent, time=clock, **names)
+
+    async def load_document(self, name):
+        assert name == "d7"
+        return SimpleNamespace(version=self.version, edited_at=self.edited_at, is_indexed=self.version in self.indexed)
+
+    async def index_document(self, document):
+        self.indexed.append(document.version)
+        await self.may_finish.wait()
+
+    async def edit(self):
+        self.version += 1
+        self.edited_at = self.now
+        await self.program.on_edit("d7")
+
+    async def unfinished(self):
+        return await self.agent.occurrences("index", state=("pending", "running", "retrying"))
+
+    async def pass_time(self, seconds):
+        """Move the clock, and end the deferral that has waited for it."""
+        await eventually(lambda: self.agent.occurrences("index", state="retrying"), TIMEOUT_S)
+        self.now += seconds
+        await self.agent.retry_job(*await self.agent.occurrences("index", state="retrying"), wake=True)
+
+    async def finish(self):
+        self.may_finish.set()
+        for occurrence in await self.unfinished():
+            await self.agent.wait_for_result(occurrence)
+
+
 async def test_debouncing_merges_edits_and_loses_none(address):
-    agent = tenure.Agent("indexer", address, slots=2)
-    saved = {"version": 0}
-    indexed = []
-    may_finish = asyncio.Event()
-
-    async def index_document(document):
-        indexed.append((document, saved["version"]))
-        await may_finish.wait()
-
-    source = block("guide/jobs.md", "async def on_edit").replace('after="30s"', "after=delay[0]")
-    program = await execute(source, tenure=tenure, agent=agent, index_document=index_document, delay=["1h"])
-
-    async def edit(delay):
-        saved["version"] += 1
-        program.delay[0] = delay
-        await program.on_edit("ann", "d7")
-
-    async def count(*states):
-        return len(await agent.occurrences("index:d7", state=states))
-
-    async with agent.lifespan():
-        await create_budgets(address, "ann")
-        for delay in ("1h", "1h", "1h", "1h", "1s"):
-            await edit(delay)
-        await eventually(lambda: indexed, TIMEOUT_S)
-        await edit("1s")
-        await eventually(lambda: count("pending", "skipped"), TIMEOUT_S, "the edit during the run comes due")
-        may_finish.set()
-
-        async def has_run_twice():
-            return await count("succeeded") == 2
-
-        await eventually(has_run_twice, TIMEOUT_S)
-    assert indexed == [("d7", 5), ("d7", 6)]
+    editor = Editor(address)
+    await editor.load()
+    async with editor.agent.lifespan():
+        for _ in range(5):
+            await editor.edit()
+        await editor.pass_time(31)
+        await eventually(lambda: editor.indexed, TIMEOUT_S)
+        await editor.edit()
+        assert len(await editor.unfinished()) == 2
+        editor.may_finish.set()
+        await editor.pass_time(31)
+        await editor.finish()
+    assert editor.indexed == [5, 6]
 
 
-async def test_debounced_edit_overtakes_another_customers_import(address):
+async def test_debouncing_has_a_maximum_wait(address):
+    editor = Editor(address)
+    await editor.load()
+    async with editor.agent.lifespan():
+        await editor.edit()
+        editor.edited_at += 3_600  # Edits keep coming.
+        await editor.pass_time(300 + TIMEOUT_S)
+        await editor.finish()
+    assert editor.indexed == [1]
+
+
+async def test_edit_overtakes_another_customers_import(address):
     agent = tenure.Agent("indexer", address, slots=1)
     documents = [f"import-{number}" for number in range(120)]  # more than a budget pays for without the estimate
     indexed = []
     may_finish = asyncio.Event()
 
-    async def index_document(document):
-        indexed.append(document)
+    @agent.job("index:*")
+    async def index(run):
+        indexed.append(run.job.removeprefix("index:"))
         await may_finish.wait()
 
-    source = block("guide/jobs.md", "async def on_edit").replace('after="30s"', "after=0")
-    program = await execute(source, tenure=tenure, agent=agent, index_document=index_document)
+    async def on_edit(customer, document):
+        cost = {"budget": f"customer:{customer}", "estimated_cost_micros": 1_000}
+        await agent.apply_job(f"index:{document}", after=0, owner="search", runbook_url="https://wiki.example", **cost)
+
     async with agent.lifespan():
         await create_budgets(address, "cy", "bob")
-        await asyncio.gather(*(program.on_edit("cy", document) for document in documents))
+        await asyncio.gather(*(on_edit("cy", document) for document in documents))
         await eventually(lambda: indexed, TIMEOUT_S)
-        await program.on_edit("bob", "edit")
+        await on_edit("bob", "edit")
         await eventually(lambda: agent.occurrences("index:edit"), TIMEOUT_S)
         async with tenure.connect(address) as client:
             assert "behind the turn of budget customer:cy" in (await client.explain("index:edit"))[1]
