@@ -1,15 +1,18 @@
 """Feature level 10, of release 0.10.0.
 
 Features that level 10 lacks
+  * BUDGET_QUEUES, SWEPT_RESTORES: a spent budget sets a whole queue aside in one apply, and a restore holds it in one.
   * EQUAL_NUMBERS: 1 and 1.0 differ in a repeated trigger's payload. That stays so for these keys after the upgrade.
   * KEY_ALERTS: nobody is notified of keys in doubt outside jobs.
   * LONG_FINGERPRINTS: a record's fingerprint has at most 64 bytes.
+  * ORDERED_GROUPS, PAUSED_INTAKE: a trigger has no group, and a pause rejects it even if it has a key.
   * RESTORE_REVIEW: a restore pauses the fleet only if it has jobs or checkpoints, and that pause is an ordinary one.
   * SALTED_KEYS: the digest that hides a key has no salt, so that nodes of 0.10.0 can resolve it.
   * SEALED_ROWS: all records are in memory, where each expiry emits an event. No limit follows the disk. When the bytes
     run out, one request removes expired records and drops results until it fits, however many that takes.
   * SPACE_WAITS: a full store's rejection uses an attempt, and nothing has an overdraft. Only decorated effects use the
     last eighth of the records, triggers without a key ignore that limit, and a full table misses any due time.
+  * UNKNOWN_ERASURES: erasing a name of which nothing is known succeeds.
 
 Dropped results
   * The key stays. Only a large result of a plain key with the default retention is dropped, once it is a day old.
