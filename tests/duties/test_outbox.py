@@ -214,12 +214,12 @@ def test_repeats_are_counted_while_message_is_in_flight():
     world.end(error="second")
     world.answer = lambda message: Attempt()
     world.unanswered.pop()(Attempt())
-    world.end(error="third")
+    world.end(error="ThirdError")
     world.run(1_790, 10_000)
     assert not world.delivered
     world.run(20, 10_000)
     (text,) = chat(world)
-    assert text.startswith("Job t/j failed (2 times)") and "third" in text
+    assert text.startswith("Job t/j failed (2 times)") and "ThirdError" in text
 
 
 def test_failure_after_recovery_is_counted_separately():

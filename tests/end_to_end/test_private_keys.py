@@ -213,4 +213,8 @@ async def test_no_receiver_gets_a_credential(tmp_path):
                 agent.stop_work()
                 await working
     for body in bodies:
-        assert "401 from ledger" in body and "https://wiki.example/a" in body and MARK not in body
+        assert "https://wiki.example/a" in body and MARK not in body
+    quoting = [body for body in bodies if "401 from ledger" in body]
+    assert len(quoting) == 2 and all("task:0-" in body for body in quoting), "only the target job gets the text"
+    for body in set(bodies) - set(quoting):
+        assert re.search(r"ValueError at end\W*_to\W*_end/test\W*_private\W*_keys.*tenure explain", body), body

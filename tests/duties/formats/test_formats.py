@@ -87,6 +87,7 @@ def test_user_text_is_escaped_and_truncated(receiver, text, count):
 def test_action_message_hides_nothing_silently(chat):
     def read(**facts):
         row = told(chat, what=kinds.NEEDS_APPROVAL, approval="a1", link="a1.x", facts=json.dumps(facts).encode())
+        row = replace(row, error="")
         return CHATS[chat](render([row], SENDER).body)[0]
 
     assert read(arguments='["a\u202e  b"]', open_actions=20).endswith(r'Arguments: ["a\u202e \u0020b"]')
@@ -95,10 +96,10 @@ def test_action_message_hides_nothing_silently(chat):
 
 
 def test_generic_format_escapes_slack_markup_in_text_but_not_in_data():
-    message = render([told(error=MARKUP)], SENDER)
+    message = render([told(reason=MARKUP)], SENDER)
     text, links = read_slack(message.body)
     assert text.startswith("Job t/nightly_sync failed") and not links
-    assert message.signed and json.loads(message.body)["data"]["error"] == MARKUP.replace("https://", "")
+    assert message.signed and json.loads(message.body)["data"]["reason"] == MARKUP.replace("https://", "")
 
 
 RECEIVERS = ["generic", *CHATS, "pagerduty", "alertmanager"]
@@ -170,8 +171,9 @@ def test_error_without_credentials_stays_whole(error):
 @pytest.mark.parametrize("chat", CHATS)
 def test_grouped_message_counts_jobs_and_keeps_event_order(chat):
     rows = [told(chat, job=f"j{number}") for number in range(200)] + [told(chat, job="j7", what="recovered")]
-    first, failed, recovered = CHATS[chat](render(rows, SENDER).body)[0].splitlines()
-    assert first.startswith("199 jobs failed; 1 job failed, then recovered. Cause: the ledger answers 503. Owner: bil")
+    first, failed, recovered, details = CHATS[chat](render(rows, SENDER).body)[0].splitlines()
+    assert first.startswith("199 jobs failed; 1 job failed, then recovered. Cause: LedgerError. Owner: billing")
+    assert details == "Details: tenure status"
     assert failed.count("t/j") == 199 and recovered.endswith("t/j7")
 
 
@@ -246,7 +248,7 @@ def test_resolution_is_repeated_with_an_end_after_its_start():
 @pytest.mark.parametrize("chat", CHATS)
 def test_command_keeps_a_plain_name_and_omits_markup(chat):
     def last_line(**fields):
-        return CHATS[chat](render([told(chat, **fields)], SENDER).body)[0].splitlines()[-1]
+        return CHATS[chat](render([told(chat, error="", **fields)], SENDER).body)[0].splitlines()[-1]
 
     facts = b'{"diagnosis": {"advice": ""}}'
     assert "tenure explain 't/_my job' 2027-01-15T08:00:00" in last_line(job="_my job", facts=facts)

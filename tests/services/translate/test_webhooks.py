@@ -35,7 +35,7 @@ async def test_a_failure_and_the_recovery_arrive_signed() -> None:
         assert not applied.jobs[0].warnings
         async with worker(stubs, ["invoice"]) as one:
             await trigger(stubs, "invoice")
-            await one.do(2, **fail(await assigned(one), "the ledger answers 503 – später", retryable=False))
+            await one.do(2, **fail(await assigned(one), "LedgerError: it answers 503", retryable=False))
             await trigger(stubs, "invoice")
             await one.do(3, **complete(await assigned(one, 2)))
             await eventually(lambda: len(server.requests) == 2)
@@ -45,7 +45,7 @@ async def test_a_failure_and_the_recovery_arrive_signed() -> None:
         assert (first, second) == ("POST /tenure/a?b=c HTTP/1.1", "POST /tenure HTTP/1.1")
         assert verified(headers, body, SECRET) and not verified(headers, body + b" ", SECRET)
         event = json.loads(body)
-        assert event["type"] == "job.failed" and event["data"]["error"] == "the ledger answers 503 – später"
+        assert event["type"] == "job.failed" and event["data"]["error"] == "LedgerError"
         documented = json.loads(block("guide/notifications.md", "job.failed"))
         assert documented.keys() == event.keys()
         assert documented["data"].keys() == event["data"].keys() - {"diagnosis"}
