@@ -110,7 +110,7 @@ UNORDERED = {
     "Budgets._spent_from", "Coverage._terms", "References._names", "References._users", "Notifications._by_topic",
     "Occurrences._attached", "Requests._quoting", "Family._failures",
     "SealedScopes._by_name", "SealedScopes._by_name[]", "EffectSpace._of_jobs",
-    "GroupQueues.active", "GroupQueues.queues", "Occurrences.stated",
+    "GroupQueues.active", "GroupQueues.queues", "Occurrences._undone_by_restore",
     # Commands sort or count their entries, or take an extreme without ties.
     "Backlog.groups", "CallLog._used", "Claims._by_scope[]", "Definitions._waiting", "EventHistory._evicted",
     "EventHistory._older", "JobIndex.counted", "JobIndex.special", "Leases._queues", "Leases.held[]",

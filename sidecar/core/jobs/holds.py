@@ -184,9 +184,9 @@ class Holds(Part):
 
         These occurrences no longer continue automatically when their effects are resolved.
         """
-        for key in self._occurrences.held_keys():
-            if self._occurrences.table[key].reason == Why.IN_DOUBT:
-                self._occurrences.put(replace(self._occurrences.table[key], reason=reason))
+        for row in self._occurrences.list_undone_by_restore():
+            if row.held and row.reason == Why.IN_DOUBT:
+                self._occurrences.put(replace(row, reason=reason))
 
     def _check_resolution(self, row: Occurrence, command: ResolveOccurrence) -> Rejected | None:
         facts = facts_of(row)

@@ -67,7 +67,7 @@ from sidecar.core.kernel.context import Context
 from sidecar.core.kernel.events import Kind
 from sidecar.core.kernel.identity import Author
 from sidecar.core.kernel.levels import Feature, Since
-from sidecar.core.kernel.ordering import Key, Sorted, SortedKeys, round_robin
+from sidecar.core.kernel.ordering import Key, Sorted, SortedKeys
 from sidecar.core.kernel.part import Handlers, Part
 from sidecar.core.kernel.results import (
     AppliedJob,
@@ -80,6 +80,7 @@ from sidecar.core.kernel.results import (
     job_not_found,
     reject,
 )
+from sidecar.core.kernel.round_robin import round_robin
 from sidecar.core.kernel.snapshot import Saved, Table, Value
 
 NOT_COMPUTED = -1

@@ -181,7 +181,7 @@ class OccurrenceTable(Part, ABC):
         self.expiries: Deadlines[Key] = Deadlines(self._expires_ms)
         self._expiries_of: dict[str, Deadlines[Key]] = {}  # like ``expiries``, per tenant
         self.history_order = HistoryOrder()
-        self.stated: dict[OccurrenceKey, None] = {}  # the rows with ``nothing_since_backup``
+        self._undone_by_restore: dict[OccurrenceKey, None] = {}
         self._attached: dict[OccurrenceKey, int] = {}  # see ``count_bytes``
         # Jobs to recheck at the end of the apply, because a change may let one of their occurrences start. The
         # table marks a job whenever one of its rows is stored, becomes ready or goes into a sweep.
@@ -353,9 +353,9 @@ class OccurrenceTable(Part, ABC):
         rows = [self.table[(*job, *position)] for job in jobs for position in self.by_job[job].held]
         return sorted(rows, key=lambda row: (row.ended_ms, row.job, row.due_ms, row.sequence))[:limit]
 
-    def held_keys(self) -> list[OccurrenceKey]:
-        """Return the keys of all held occurrences, sorted."""
-        return [(*job, *position) for job in self.held_order for position in self.by_job[job].held]
+    def list_undone_by_restore(self) -> list[Occurrence]:
+        """Return the rows with a permission to continue that a restore must withdraw, sorted."""
+        return [self.table[key] for key in sorted(self._undone_by_restore)]
 
     def sharing_progress(self, occurrence: ProgressKey) -> list[Occurrence]:
         """Return the rows that share steps and effects: one trigger, or a scheduled occurrence and its backfills."""
@@ -597,8 +597,8 @@ class OccurrenceTable(Part, ABC):
         self._bytes.add(row.tenant, data_size_of(row))
         if row.group and (row.held or row.state in UNFINISHED):
             index.groups.add(row)
-        if row.nothing_since_backup:
-            self.stated[key] = None
+        if _is_undone_by_restore(row):
+            self._undone_by_restore[key] = None
         if row.state in UNFINISHED:
             self._add_unfinished(index, key, row)
         elif row.held:
@@ -659,8 +659,8 @@ class OccurrenceTable(Part, ABC):
         self._bytes.add(row.tenant, -data_size_of(row))
         if row.group and (row.held or row.state in UNFINISHED):
             index.groups.remove(row)
-        if row.nothing_since_backup:
-            del self.stated[key]
+        if _is_undone_by_restore(row):
+            del self._undone_by_restore[key]
         if row.state in UNFINISHED:
             self._remove_unfinished(index, key, row)
         elif row.held:
@@ -1009,6 +1009,10 @@ def _is_special(row: Occurrence) -> bool:
         return True
     was_held_back = row.waited or row.wait is not None or bool(row.needed)  # by an approval or a budget
     return was_held_back or row.canary or row.one_shot or row.is_follow_up
+
+
+def _is_undone_by_restore(row: Occurrence) -> bool:
+    return row.nothing_since_backup or (row.held and row.reason == Why.IN_DOUBT)
 
 
 def _speaks_for_queue(row: Occurrence) -> bool:

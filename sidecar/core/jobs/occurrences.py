@@ -455,8 +455,9 @@ class Occurrences(OccurrenceTable):
 
     def withdraw_statements(self) -> None:
         """Clear ``nothing_since_backup`` on all rows, because it was stated about an earlier backup."""
-        for key in sorted(self.stated):
-            self.put(replace(self.table[key], nothing_since_backup=False))
+        for row in self.list_undone_by_restore():
+            if row.nothing_since_backup:
+                self.put(replace(row, nothing_since_backup=False))
 
     # ---- creation ------------------------------------------------------------------------------------------------
 
@@ -1334,7 +1335,7 @@ class Occurrences(OccurrenceTable):
         # While there are sweeps, only their deadline begins a slice, so that commands cannot postpone them.
         if not self.sweeps and self._context.now_ms >= self._slice.ends_ms:
             self._begin_slice()
-        rows = self._slice.rows + self.by_job[key].backlog.count(WAITING_GROUPS)
+        rows = self._slice.rows + self.by_job[key].backlog.weigh(WAITING_GROUPS)
         self._slice = replace(self._slice, rows=rows)
         return rows <= sweeps.ROWS_PER_SLICE
 
@@ -1365,12 +1366,12 @@ class Occurrences(OccurrenceTable):
         self._begin_slice()
         left = sweeps.ROWS_PER_SLICE
         for key in list(islice(self.sweeps, left)):
-            while left and key in self.sweeps:
+            while left > 0 and key in self.sweeps:
+                left -= sweeps.ORDERED_WEIGHT if self.sweeps[key][-1].is_ordered else 1
                 self._sweep_next_row(key)
-                left -= 1
             if key in self.sweeps:
                 self.sweeps[key] = self.sweeps.pop(key)
-            if not left:
+            if left <= 0:
                 return
 
     def finish_sweeps(self) -> None:

@@ -30,9 +30,11 @@ from sidecar.core.kernel.levels import Feature, Since
 from sidecar.core.kernel.ordering import Key
 from sidecar.core.kernel.snapshot import Table, Value
 
-# All nodes must agree on these two, so a change needs a feature level. Ending this many rows takes about 15 ms.
+# All nodes must agree on these numbers, so a change needs a feature level. Ending this many rows takes about 15 ms.
 ROWS_PER_SLICE = 250
 SLICE_MS = 25
+# A trigger with a group counts as this many rows. It costs more, and its group need not wait for the sweep to end.
+ORDERED_WEIGHT = 3
 
 RowId = tuple[int, int]  # due_ms and sequence
 
@@ -167,6 +169,11 @@ class Backlog:
 
     def count(self, groups: Container[Group], *, with_ordered: bool = True) -> int:
         return sum(len(rows) for group, rows in self.remaining(with_ordered=with_ordered) if group in groups)
+
+    def weigh(self, groups: Container[Group]) -> int:
+        """Return how much of a slice it takes to change the rows of these kinds."""
+        unordered = self.count(groups, with_ordered=False)
+        return unordered + ORDERED_WEIGHT * (self.count(groups) - unordered)
 
     def is_releasing(self) -> bool:
         return any(not each.ending and each.group is Group.QUEUED and not each.is_ordered for each in self.sweeps)

@@ -12,6 +12,7 @@ Key = TypeVar("Key", bound=tuple[object, ...])
 # The heap is rebuilt when it holds too many stale entries. This margin keeps a small heap from being rebuilt often.
 # It is small, because each tenant has heaps that are read only once its store is full.
 _SLACK = 64
+_MOVES = 8
 
 
 class Deadlines(Generic[Key]):
@@ -30,6 +31,7 @@ class Deadlines(Generic[Key]):
         """
         self._due_ms = due_ms
         self._heap: list[tuple[int, Key]] = []
+        self._older: list[tuple[int, Key]] = []  # an earlier heap, whose valid entries gradually move to ``_heap``
         # Each key's valid heap entry. Any other entry for the key is stale.
         self._armed: dict[Key, tuple[int, Key]] = {}
 
@@ -45,7 +47,8 @@ class Deadlines(Generic[Key]):
             self._compact()
 
     def disarm(self, key: Key) -> None:
-        self._armed.pop(key, None)
+        if self._armed.pop(key, None):
+            self._compact()
 
     def pop(self, now_ms: int) -> Key | None:
         """Remove and return the first key that is due at or before ``now_ms``, or return None."""
@@ -60,7 +63,10 @@ class Deadlines(Generic[Key]):
         """Return the earliest real deadline, and leave its key at the top of the heap."""
         heap = self._heap
         armed = self._armed
-        while heap:
+        older = self._older
+        while heap or older:
+            if older and not (heap and heap[0] <= older[0]):
+                heapq.heappush(heap, heapq.heappop(older))
             at_ms, key = heap[0]
             if armed.get(key) != heap[0]:  # The key was disarmed, or armed for another time.
                 heapq.heappop(heap)
@@ -87,11 +93,15 @@ class Deadlines(Generic[Key]):
 
     def could_be_due(self, now_ms: int) -> bool:
         """Check cheaply whether a deadline may have passed. True can be wrong, because the top entry may be stale."""
-        return bool(self._heap) and self._heap[0][0] <= now_ms
+        return bool(self._older) or (bool(self._heap) and self._heap[0][0] <= now_ms)
 
     def _compact(self) -> None:
-        """Rebuild the heap without its stale entries, once they far outnumber the valid ones."""
-        if len(self._heap) > 2 * len(self._armed) + _SLACK:
-            # Reuse the entries, because allocating a hundred thousand would start long garbage collections.
-            self._heap = list(self._armed.values())
-            heapq.heapify(self._heap)
+        """Drop a few stale entries, once they far outnumber the valid ones. Dropping all could stall an apply."""
+        if self._older:
+            for entry in self._older[-_MOVES:]:  # A heap without its last entries is still a heap.
+                if self._armed.get(entry[1]) is entry:
+                    heapq.heappush(self._heap, entry)
+            del self._older[-_MOVES:]
+        elif len(self._heap) > 2 * len(self._armed) + _SLACK:
+            self._older = self._heap
+            self._heap = []

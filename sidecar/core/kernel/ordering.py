@@ -79,20 +79,6 @@ class Sorted(Generic[Entry]):
             del self._chunks[index], self._lasts[index]
 
 
-def round_robin(iterators: Iterable[Iterator[Item]]) -> Iterator[Item]:
-    """Yield items round-robin: the first item of each iterator, then the second item of each, and so on."""
-    active = list(iterators)
-    while active:
-        iterators = active
-        active = []
-        for iterator in iterators:
-            # Take one item. An iterator that has none left drops out of the next round.
-            for item in iterator:
-                yield item
-                active.append(iterator)
-                break
-
-
 class SortedKeys(Sorted[Key]):
     """Sorted (tenant, name) keys."""
 

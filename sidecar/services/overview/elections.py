@@ -8,7 +8,8 @@ from itertools import chain, islice
 
 from sidecar.core.coordination.election_index import Troubles
 from sidecar.core.coordination.elections import Election
-from sidecar.core.kernel.ordering import Key, round_robin
+from sidecar.core.kernel.ordering import Key
+from sidecar.core.kernel.round_robin import round_robin
 from sidecar.core.machine import Machine
 
 EXAMPLES_MAX = 5

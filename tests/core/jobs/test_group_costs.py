@@ -53,6 +53,11 @@ class Backlog(Tickets):
         self.clear(self.switch(mode))
         self.wait(25)
 
+    def kill_all(self):
+        self.switch(KILL)
+        while self.machine.has_sweep("t", "j"):
+            self.wait(25)
+
     def start_restored(self):
         self.machine.mark_restored(Restored("ann", "restored"))
         self.wait(25)
@@ -66,6 +71,7 @@ CASES = {
     "pause": (None, lambda world: world.stop_and_resume(PAUSE)),
     "kill": (None, lambda world: world.stop_and_resume(KILL)),
     "restore": (None, Backlog.start_restored),
+    "restore of holds": (Backlog.kill_all, Backlog.start_restored),
 }
 
 
@@ -82,4 +88,4 @@ def test_work_does_not_grow_with_the_backlog(case, has_groups, monkeypatch):
             prepare(world)
         return count_lines(lambda: act(world), "sidecar/core")
 
-    assert measure(600) <= 1.1 * measure(60)
+    assert measure(1_060) - measure(60) < 500, "a scan would run at least one line for each added trigger"

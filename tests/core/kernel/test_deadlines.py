@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import random
+
 from sidecar.core.kernel.deadlines import Deadlines
 
 
@@ -65,7 +67,7 @@ def test_stale_entries_do_not_pile_up() -> None:
     for round_ in range(50_000):
         due.set("a", 100_000 + round_)
         due.deadlines.disarm(("a",))
-    assert len(due.deadlines._heap) < 3_000
+    assert len(due.deadlines._heap) + len(due.deadlines._older) < 3_000
 
 
 def test_frequent_renewals_do_not_grow_the_heap() -> None:
@@ -77,3 +79,23 @@ def test_frequent_renewals_do_not_grow_the_heap() -> None:
             due.times[key] = now_ms + 1_000
         assert due.popped(now_ms) == []
     assert len(due.deadlines._heap) == 100
+
+
+def test_order_holds_while_stale_entries_are_dropped() -> None:
+    dice = random.Random(1)
+    due = Due()
+    compacting = 0
+    for now_ms in range(20_000):
+        name = f"k{dice.randrange(200)}"
+        if dice.random() < 0.6:
+            due.set(name, now_ms + dice.choice((5, 300, 50_000)))
+        else:
+            due.times.pop((name,), None)
+            due.deadlines.disarm((name,))
+        compacting += bool(due.deadlines._older)
+        expected = sorted((at_ms, key) for key, at_ms in due.times.items() if at_ms <= now_ms)
+        assert not expected or due.deadlines.could_be_due(now_ms)
+        assert due.popped(now_ms) == [name for _, (name,) in expected]
+        for _, key in expected:
+            del due.times[key]
+    assert compacting > 100
