@@ -117,6 +117,23 @@ groups:
           page: "http://127.0.0.1:8322/#/{{ with $labels.job_name }}job/{{ $labels.tenant }}/{{ . }}{{ end }}"
           runbook_url: "http://127.0.0.1:8322/#/runbook/TenureJobHeld"
 
+      - alert: TenureGroupsStopped
+        expr: >-
+          (max by (cluster, namespace, job, tenant, job_name, owner) (tenure_job_stopped_groups unless on (cluster, namespace, job, instance) tenure:node_behind) > 0)
+          * on (cluster, namespace, job, tenant, job_name, owner) group_left (runbook_url) tenure:job_runbook
+        labels: {severity: warning}
+        annotations:
+          summary: >-
+            {{ or $labels.job_name `a job` }} of {{ or $labels.owner $labels.tenant }} has stopped groups: {{ $value }}, and events behind their holds:
+            {{ range printf `max by (cluster, namespace, job) (tenure_job_waiting_behind_holds{cluster=%q,namespace=%q,job=%q,tenant=%q,job_name=%q})` $labels.cluster $labels.namespace $labels.job $labels.tenant $labels.job_name | query }}{{ value . }}{{ end }}
+          next: "tenure job held --tenant {{ $labels.tenant }}"
+          repair: >-
+            {{ if $labels.job_name -}}
+            tenure job retry '{{ $labels.tenant }}/{{ $labels.job_name | reReplaceAll "'" `'"'"'` }}' --all --state held --reason 'the cause is fixed'
+            {{- end }}
+          page: "http://127.0.0.1:8322/#/{{ with $labels.job_name }}job/{{ $labels.tenant }}/{{ . }}{{ end }}"
+          runbook_url: "http://127.0.0.1:8322/#/runbook/TenureGroupsStopped"
+
       - alert: TenureKeysInDoubt
         expr: max by (cluster, namespace, job, tenant) (tenure_keys_in_doubt unless on (cluster, namespace, job, instance) tenure:node_behind) > 0
         labels: {severity: warning}

@@ -225,7 +225,9 @@ def _print_calls(target: Target, doubts: Sequence[Doubt]) -> None:
         output.lines([f"{label('keys')}-o wide", ""])
     rows = zip(*columns.values(), strict=True)
     empty = "no held occurrence has such effects in doubt"
-    target.print_table(list(columns), rows, empty=empty, extra=["job"] if "job" in columns else [], optional="payload")
+    target.print_table(
+        list(columns), rows, empty=empty, extra=["job"] if "job" in columns else [], optional=["payload"]
+    )
 
 
 async def _print_doubts(target: Target, channel: Channel, doubts: Sequence[Doubt]) -> None:

@@ -85,7 +85,7 @@ async def list_(
     empty = f"no matching records{where}"
     effect_headings = ("job", "effect") if has_effects else ()
     headings = ("key", "state", "attempt", "owner", *effect_headings, "payload", "error")
-    calls.print_list(target, records, headings, rows, empty=empty, extra=("error",), optional="payload")
+    calls.print_list(target, records, headings, rows, empty=empty, extra=("error",), optional=["payload"])
 
 
 def _record_row(record: dedup_pb2.Record, *, everywhere: bool, effects: bool) -> list[object]:

@@ -38,6 +38,8 @@ _ENDS = (Kind.OCCURRENCE_ENDED, Kind.OCCURRENCE_MISSED)
 # The help text of each gauge. ``JobSample`` has a field of the same name for its value.
 GAUGES = {
     "unknown": "occurrences that are held for review",
+    "stopped_groups": "groups of triggers that wait for a held occurrence; absent if none",
+    "waiting_behind_holds": "occurrences that wait behind the holds of stopped groups; absent if no group is stopped",
     "last_success_timestamp_seconds": "time of the last successful occurrence; 0 if none",
     "next_due_timestamp_seconds": "next due time; 0 if none",
     "expected_by_timestamp_seconds": "time after which the job is late unless it has succeeded again; 0 if none",
@@ -56,6 +58,8 @@ class JobSample:
 
     job: Job | None = None
     unknown: int = 0
+    stopped_groups: int | None = None
+    waiting_behind_holds: int | None = None
     last_success_timestamp_seconds: float | None = None
     next_due_timestamp_seconds: float = 0
     expected_by_timestamp_seconds: float = 0
@@ -169,7 +173,12 @@ class JobMetrics(Collector):
             row_for(job.tenant, job.name).add(machine, job)
         yield
         for key, count in machine.count_holds():
-            row_for(*key).unknown += count
+            row = row_for(*key)
+            row.unknown += count
+            groups, waiting = machine.count_stopped(*key)
+            if groups:
+                row.stopped_groups = (row.stopped_groups or 0) + groups
+                row.waiting_behind_holds = (row.waiting_behind_holds or 0) + waiting
         yield
         oldest_ms = machine.stamp.wall_ms - FAILURE_SHOWN_MS
         while self._failures and next(iter(self._failures.values())) < oldest_ms:

@@ -13,7 +13,7 @@ from sidecar.core import commands
 from sidecar.core.jobs.holds import occurrence_not_found
 from sidecar.core.jobs.jobs import Job
 from sidecar.core.jobs.occurrence_rows import ENDED, WAITING, Occurrence, OccurrenceState, Origin
-from sidecar.core.jobs.reasons import SWITCHED
+from sidecar.core.jobs.reasons import SWITCHED, WaitCause
 from sidecar.core.kernel import field_bounds
 from sidecar.services.calls import fields as check
 from sidecar.services.calls.access.secret_text import mark_stored
@@ -36,6 +36,7 @@ from sidecar.story.calls import SettledDoubt
 from sidecar.story.causes import Obstacle
 from sidecar.story.periods import capitalize
 from sidecar.story.story import build_story
+from sidecar.text.durations import utc
 from sidecar.text.frozen.stored import without_advice
 from sidecar.text.short_keys import hide_key
 
@@ -160,11 +161,14 @@ class StoryReader:
         waiting = machine.waits_for(replace(row, state=state, ready_ms=0, wait=None))
         assert waiting is not None
         shortage = unconfirmed_costs.find_shortage(machine, row, job)
+        first = machine.first_of_group(row)[0] if waiting.cause is WaitCause.GROUP else None
         return Obstacle(
             waiting.cause,
             switch=waiting.subject if waiting.cause in SWITCHED else "",
             lacks_budget=bool(job.spec.budget) and not machine.budgets.keys_for_name(job.tenant, job.spec.budget),
             exceeds_budget=shortage is not None and not shortage.can_ever_fit,
+            awaited=f"the occurrence of {utc(first.due_ms)} (sequence {first.sequence})" if first else "",
+            awaits_hold=first is not None and first.held,
         )
 
     def _list_past_doubts(self, row: Occurrence) -> list[SettledDoubt]:

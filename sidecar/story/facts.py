@@ -22,6 +22,16 @@ def is_resolved(occurrence: Occurrence) -> bool:
     return reasons.parse(occurrence.reason).why is reasons.Why.RESOLVED
 
 
+def is_held_for_group(occurrence: Occurrence) -> bool:
+    """Return whether the occurrence has a known outcome, and is held only so that its group does not overtake it."""
+    return occurrence.held and display.enum(occurrence, "state") != "unknown"
+
+
+def describe_hold(occurrence: Occurrence) -> str:
+    outcome = f"{display.enum(occurrence, 'state')} and " if is_held_for_group(occurrence) else ""
+    return f"{outcome}held for review"
+
+
 def count_not_done(occurrence: Occurrence) -> int:
     """Return how many effects a success has left undone."""
     # The count is parsed from the end of the reason. In these cases, the reason can end with a user's text instead.

@@ -19,7 +19,7 @@ def describe_status(occurrence: Occurrence) -> str:
     if occurrence.rejected:
         return "rejected"
     if occurrence.held:
-        return "held for review"
+        return facts.describe_hold(occurrence)
     if state == "succeeded" and occurrence.effects_merged:
         return f"{state} ({EFFECTS_MERGED})"
     if occurrence.approval_id:

@@ -237,17 +237,22 @@ def create_data_dir(settings: Settings, backup: Backup, first_token: int, as_of:
         raise CliError(str(error), reason="STORE") from error
 
 
+def _count_held(machine: Machine, tenant: str) -> int:
+    """Count a tenant's holds, including those that a sweep has yet to store."""
+    jobs = machine.jobs_with_history(tenant, "", "")
+    return sum(row.held for job in jobs for row in machine.walk_live(tenant, job, notable=True))
+
+
 def describe_restored(machine: Machine) -> list[str]:
     """Advance ``machine`` to the new cluster's first state, and describe that state and the next steps."""
     from sidecar.core.commands import Request, SwitchMode, Tick
 
     machine.apply(machine.stamp, Request(command=Tick()))
     switch = machine.effective_switch("", "")  # the fleet's switch
-    counts = machine.counts()
     rewound = sorted(f"{row.tenant}/{row.name}" for row in machine.elections() if row.checkpoint is not None)
     assert switch is not None, "a restore stops the fleet"
     tenants = sorted(machine.usage["occurrences"].used)
-    held = {tenant: len(machine.held(tenant, counts["occurrences"])) for tenant in tenants}
+    held = {tenant: _count_held(machine, tenant) for tenant in tenants}
     is_killed = switch.mode is SwitchMode.KILL
     # The pause of the restore gets its real id only when the cluster starts.
     switch_id = "restore" if switch.mode is SwitchMode.PAUSE else switch.switch

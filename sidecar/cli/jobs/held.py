@@ -50,7 +50,11 @@ async def list_held(target: Target, job: Jobs = "", limit: Limit = 0, everywhere
             if target.json:
                 return
             await _print_each(target, channel, found)
-    if sum(each.can_retry for each in found) > 1:
+        grouped = dict.fromkeys((each.tenant, each.job) for each in found if each.group)
+        jobs = [(await job_helpers.explain_at(target, channel, *each, 0)).job for each in grouped]
+    if stopped := job_helpers.stopped_group_lines(jobs, selection.name, flags):
+        output.lines(["", *stopped])
+    elif sum(each.can_retry for each in found) > 1:
         output.lines(["", *repairs.list_footer(found, selection, "held", flags)])
 
 
@@ -121,9 +125,15 @@ def _other_lines(occurrences: Iterable[job_pb2.Occurrence], flags: str) -> list[
     lines = ["", "Held for other reasons. Each command explains one of them:"] if groups else []
     for (_, reason), members in groups.items():
         lines.append(f"{len(members):>5}  in {_name_jobs(members)}: {in_words(reason)}")
+        lines += _error_lines(members[0], "       such as ")
         lines += _example_lines(members)
         lines.append(review.explain_command(members[0], flags))
     return lines
+
+
+def _error_lines(occurrence: job_pb2.Occurrence, start: str) -> list[str]:
+    has_failed = occurrence.state == job_pb2.OCCURRENCE_STATE_FAILED and occurrence.error
+    return [start + display.one_line(error_with_remedy(occurrence.error))] if has_failed else []
 
 
 def _example_lines(occurrences: Iterable[job_pb2.Occurrence]) -> list[str]:
@@ -151,5 +161,6 @@ async def _print_each(target: Target, channel: Channel, occurrences: Sequence[jo
             jobs[name] = (await job_helpers.explain_at(target, channel, each.tenant, each.job, each.due_wall_ms)).job
         output.lines(["", f"{name}, due {job_helpers.format_utc(each.due_wall_ms)}{job_helpers.format_excerpt(each)}:"])
         output.lines(f"  {line}" for line in loss_lines([each]))
+        output.lines(_error_lines(each, job_helpers.label("error")))
         story = review.diagnose(each, jobs[name])
         output.lines(review.advice_lines(story, each, jobs[name], target.connection_flags, choose_commands(target)))

@@ -72,7 +72,7 @@ async def resolve(
     attention, and an operator can still retry it while it stays in the history.
 
     With --all instead of TIME, the command previews the failed, missed and unknown occurrences, asks for confirmation,
-    and gives them up. It leaves out those that are held for review.
+    and gives them up. It includes the failed and killed events that stop a group, and leaves out all other holds.
     """
     if not reason and not dry_run:
         raise UsageError("missing option '--reason'", todo=_HELP)
@@ -115,13 +115,14 @@ async def _give_up_all(
         selection = await patterns.select(target, channel, jobs)
         await sidecar_clock.adopt(target, channel)
         since_ms = job_helpers.parse_since(since, "") if since else 0
-        found = await retry_selection.find_all(target, channel, selection, _FAILURES, since_ms)
+        found = await retry_selection.find_all(target, channel, selection, (*_FAILURES, Outcome.HELD), since_ms)
         items = []
         for each in filter(_is_open_failure, found):
             note = f"  {times.rfc3339(each.due_wall_ms)}{format_excerpt(each)}"
             items.append(JobRequest(each.job, _build_request(template, each), note=note))
         batch = Batch(target, channel, selection, "give up", items, dry_run, noun="occurrence")
-        batch.preview()
+        held = sum(map(facts.is_held_for_group, found))
+        batch.preview(*([f"  Held among them: {held}. Their groups will continue without them."] if held else []))
         batch.confirm(yes=yes)
         if not dry_run:
             await batch.send()
@@ -129,8 +130,9 @@ async def _give_up_all(
 
 
 def _is_open_failure(occurrence: job_pb2.Occurrence) -> bool:
-    is_failure = retry_selection.has_outcome(occurrence, _FAILURES)
-    return is_failure and not occurrence.held and not facts.is_resolved(occurrence)
+    if occurrence.held:
+        return facts.is_held_for_group(occurrence)
+    return retry_selection.has_outcome(occurrence, _FAILURES) and not facts.is_resolved(occurrence)
 
 
 def _build_request(

@@ -109,6 +109,9 @@ def resumed_work_lines(target: Target, scope: Scope, responses: Sequence[switch_
     if suppressed or cancelled:
         when = f" after {wider} has ended" if wider else ""
         lines += _retry_lines(target, scope, switches, f"to run those that are still in the history{when}")
+    has_ended_work = suppressed or cancelled or any(each.runs_at_set for each in switches)
+    if has_ended_work and any(each.mode == switch_pb2.SWITCH_MODE_KILL for each in switches):
+        lines.append("  any group of triggers waits until its killed events are retried or given up: see 'job held'")
     return lines
 
 

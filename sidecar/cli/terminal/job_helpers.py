@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import Annotated
 
 from sidecar.cli.terminal import output, sidecar_clock, stale
@@ -11,8 +12,9 @@ from sidecar.cli.terminal.failures import UsageError
 from sidecar.cli.terminal.stubs import Channel, job_pb2
 from sidecar.cli.terminal.target import Target
 from sidecar.files import times
-from sidecar.text import display
+from sidecar.text import display, stopped_groups
 from sidecar.text.durations import rounded_duration
+from sidecar.text.shell import Shell
 
 JobName = Annotated[str, Argument("JOB", help="The job: NAME, or TENANT/NAME.", complete=name_completer("job"))]
 ReasonUnlessDryRun = Annotated[
@@ -119,7 +121,7 @@ def format_outcome(occurrence: job_pb2.Occurrence) -> str:
         return occurrence.remembered.outcome or "ended"
     if occurrence.rejected:
         return "rejected (a reviewer declined its call)"
-    state = "held for review" if occurrence.held else display.enum(occurrence, "state")
+    state = facts.describe_hold(occurrence) if occurrence.held else display.enum(occurrence, "state")
     not_done = facts.count_not_done(occurrence)
     why = occurrence.reason
     undone = ""
@@ -138,8 +140,24 @@ def format_outcome(occurrence: job_pb2.Occurrence) -> str:
 
 
 def format_excerpt(occurrence: job_pb2.Occurrence) -> str:
-    """Format the excerpt of the payload, to follow a due time. Return "" if there is none."""
-    return f" ({occurrence.payload_excerpt})" if occurrence.payload_excerpt else ""
+    """Format the group and the excerpt of the payload, to follow a due time. Return "" if there are none."""
+    group = occurrence.group and f"group {display.pasteable(occurrence.group)}"
+    work = ": ".join(filter(None, (group, occurrence.payload_excerpt)))
+    return work and f" ({work})"
+
+
+def stopped_group_lines(jobs: Sequence[job_pb2.Job], name: str, flags: str) -> list[str]:
+    """Count the jobs' stopped groups, and give the command that retries them. ``name`` selects the jobs in a tenant."""
+    stopped = [each for each in jobs if each.stopped_groups]
+    if not stopped:
+        return []
+    groups = sum(each.stopped_groups for each in stopped)
+    waiting = sum(each.waiting_behind_holds for each in stopped)
+    is_killed = any(display.enum(each, "switch_mode") == "kill" for each in stopped)
+    advice = f"End the kill switch first. {stopped_groups.ADVICE}" if is_killed else stopped_groups.ADVICE
+    names = dict.fromkeys(display.pasteable(f"{each.tenant}/{name}") for each in stopped)
+    commands = (stopped_groups.retry_command(Shell(flags=flags), each) for each in names)
+    return [f"{label('groups')}{stopped_groups.describe(groups, waiting)}", f"{label('')}{advice}", *commands]
 
 
 def format_cost(amounts: job_pb2.Cost) -> str:

@@ -146,15 +146,20 @@ class Table:
 
 
 def print_table(
-    headings: Sequence[str], rows: Iterable[Sequence[object]], *, empty: str = "", optional: str = "", **how: Any
+    headings: Sequence[str],
+    rows: Iterable[Sequence[object]],
+    *,
+    empty: str = "",
+    optional: Sequence[str] = (),
+    **how: Any,
 ) -> None:
     """Print a table, or the message ``empty`` if there are no rows. Other keyword arguments go to ``Table``.
 
-    The column ``optional`` is left out if it has only dashes.
+    Each column in ``optional`` is left out if it has only dashes.
     """
     every = list(rows)
-    if optional:
-        at = headings.index(optional)
+    for heading in optional:
+        at = headings.index(heading)
         if all(row[at] == "-" for row in every):
             headings = [*headings[:at], *headings[at + 1 :]]
             every = [[*row[:at], *row[at + 1 :]] for row in every]

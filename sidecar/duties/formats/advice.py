@@ -13,7 +13,7 @@ from sidecar.core.jobs.reasons import ADVICE
 from sidecar.duties.formats.decisions import decision_lines
 from sidecar.duties.formats.escaping import is_plain, label_command
 from sidecar.scheduling import zones
-from sidecar.text import keys
+from sidecar.text import keys, stopped_groups
 from sidecar.text.certificates import RENEW_COMMAND
 from sidecar.text.elections import START_OR_RETIRE, list_troubled_command, retire_command
 from sidecar.text.shell import Shell
@@ -44,6 +44,7 @@ def _remedies(rows: Sequence[Notification]) -> Iterator[tuple[str, str]]:
     for row in latest:
         if row.is_about_keys and not row.is_ending:
             yield f"What to do: {keys.ADVICE} To list them: ", keys.list_command(Shell(), row.tenant)
+    yield from _restart_groups(rows)
     if command := _settle_command(latest):
         yield ADVICE, command
     if len(latest) > DETAILED_MAX:
@@ -67,6 +68,20 @@ def _remedies(rows: Sequence[Notification]) -> Iterator[tuple[str, str]]:
         elif not row.is_about_family:
             name = row.election if is_plain(row.election) else "NAME"
             yield "Details: ", Shell("default").command_on("lease get", row.tenant, name)
+
+
+def _restart_groups(rows: Sequence[Notification]) -> Iterator[tuple[str, str]]:
+    """Yield one remedy for all stopped groups, if there are any."""
+    counted = zip(rows, _read(rows, "stopped_groups"), _read(rows, "waiting_behind_holds"), strict=True)
+    by_job = {(row.tenant, row.job): (groups, waiting) for row, groups, waiting in counted if groups}
+    if not by_job:
+        return
+    label = f"In all: {stopped_groups.describe(*map(sum, zip(*by_job.values(), strict=True)))}."
+    (tenant, job), *others = by_job
+    if others or not is_plain(job):
+        yield f"{label} To continue them, see: ", "tenure job held --all-tenants"
+    else:
+        yield f"{label} {stopped_groups.ADVICE} ", stopped_groups.retry_command(Shell(), Shell().name(tenant, job))
 
 
 def _explain_command(row: Notification) -> str:

@@ -10,6 +10,7 @@ from sidecar.core.history_reads import Listed
 from sidecar.core.jobs.jobs import Job
 from sidecar.core.jobs.occurrence_rows import OccurrenceState
 from sidecar.core.machine import Machine
+from sidecar.text import stopped_groups
 from sidecar.text.reasons import EFFECTS_MERGED
 
 _UNDONE = {
@@ -30,6 +31,8 @@ def describe_caveat(machine: Machine, job: Job, recent: Sequence[Listed]) -> str
     for state, words in _UNDONE.items():
         counts[words] = machine.count_undone_triggers(job, state)
     parts = [f"{count} {words}" for words, count in counts.items() if count]
+    if any(stopped := machine.count_stopped(job.tenant, job.name)):
+        parts.append(stopped_groups.describe(*stopped))
     if recent and has_merged_effects(machine, recent[0]):
         parts.append(EFFECTS_MERGED)
     return ", ".join(parts)

@@ -84,6 +84,8 @@ class JobHealth(NamedTuple):
     losses: int = 0
     # The automatic pause. Its repair must not name a switch that has replaced it since the scan.
     pause_id: str = ""
+    # With a hold: the stopped groups of the whole job, and the occurrences that wait behind their holds.
+    stopped: tuple[int, int] = (0, 0)
 
     @property
     def is_ahead(self) -> bool:
@@ -275,8 +277,9 @@ class HealthCheck:
         # For a retried, backfilled, deferred or approved occurrence, measure the wait from when it became ready. Its
         # due time may be long past, so measuring from the due time would wrongly report the job as late.
         requeued = waiting.is_deferred or waiting.retries or waiting.asked or waiting.origin is Origin.BACKFILL
-        # That holds too for a long run that has lost its replica in a deploy.
-        waits_ms = ready_for_ms if requeued or waiting.lost_in_a_row else self._views.wall_ms() - waiting.due_ms
+        # That holds too for a long run that has lost its replica in a deploy, and for one that has waited for its group.
+        is_ready_anew = requeued or waiting.lost_in_a_row or waiting.group
+        waits_ms = ready_for_ms if is_ready_anew else self._views.wall_ms() - waiting.due_ms
         is_late = waits_ms > LATE_MS + job.spec.jitter_ms
         # A lack of slots is reported early: once half of the starting deadline has passed.
         is_at_risk = is_late or ready_for_ms > job.spec.starting_deadline_ms // 2

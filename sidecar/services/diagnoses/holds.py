@@ -12,13 +12,14 @@ from tenure.v1.job_pb2 import DOUBT_CAUSE_ERROR
 from tenure.v1.overview_pb2 import JobCause, JobCondition
 
 from sidecar.core.jobs.jobs import Job
-from sidecar.core.jobs.occurrence_rows import Occurrence
+from sidecar.core.jobs.occurrence_rows import Occurrence, OccurrenceState
 from sidecar.core.jobs.specification import JobSpec, Schedule, ScheduleKind
 from sidecar.core.machine import Machine
 from sidecar.services.diagnoses.doubts import DoubtKind, cause_of, kind_of
 from sidecar.services.diagnoses.health import JobHealth, describe_reason
 from sidecar.story.doubts import describe_cause
 
+_UNSORTED = "they are too many to sort by cause"
 _NO_SPEC = JobSpec(owner="", runbook_url="", schedule=Schedule(kind=ScheduleKind.MANUAL))
 
 
@@ -42,6 +43,11 @@ class JobHolds:
             if oldest is None or row.ended_ms <= oldest.ended_ms:
                 self._oldest[kind] = row
 
+    def add_unsorted(self, example: Occurrence, count: int) -> None:
+        """Count the holds that a scan has no time to read."""
+        self._counts[_UNSORTED] = count
+        self._oldest[_UNSORTED] = example
+
     def describe(self) -> Iterator[JobHealth]:
         """Yield one problem for each kind, longest held first."""
         for kind, row in sorted(self._oldest.items(), key=lambda item: item[1].ended_ms):
@@ -52,6 +58,7 @@ class JobHolds:
                 doubt = kind
                 detail = f"{kind.function or 'an effect'}: {describe_cause(kind.cause)}"
             record = next((each for each in self._machine.doubts_of(row) if kind_of(each) == kind), None)
+            error = row.error if row.state is OccurrenceState.FAILED else ""
             yield JobHealth(
                 self._job,
                 JobCondition.JOB_CONDITION_HELD,
@@ -61,8 +68,9 @@ class JobHolds:
                 detail,
                 occurrences=self._counts[kind],
                 doubt=doubt,
-                error=record.error if record and cause_of(record) == DOUBT_CAUSE_ERROR else "",
+                error=record.error if record and cause_of(record) == DOUBT_CAUSE_ERROR else error,
                 effect_detail=record.effect.detail if record and record.effect else "",
+                stopped=self._machine.count_stopped(row.tenant, row.job),
             )
 
 

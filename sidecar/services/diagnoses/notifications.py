@@ -34,6 +34,8 @@ def diagnose(
             response = tell(occurrence)
             facts["diagnosis"] = _summarize(response)
             facts["place"] = find_place(response.story.failed_call)  # It becomes a part of the error.
+        if row.what == kinds.NEEDS_REVIEW and any(stopped := machine.count_stopped(row.tenant, row.job)):
+            facts["stopped_groups"], facts["waiting_behind_holds"] = stopped
         found = _find_unconfirmed(machine, row, occurrence)
         if found and found.causes:
             facts["unconfirmed"] = {"tenant": found.tenant, "causes": dict(found.causes)}

@@ -160,13 +160,14 @@ def _keys(health: JobHealth) -> list[tuple[object, ...]]:
     """
     job = health.job
     state = _retry_state(health)
-    failed = health.cause == JobCause.JOB_CAUSE_FAILED
+    failed = health.cause == JobCause.JOB_CAUSE_FAILED or state is OccurrenceState.FAILED
     error = health.about.error[:ERROR_SCAN_MAX] if failed and health.about is not None else ""
     without_name = error.replace(job.name, "0")  # The signature masks a word with a digit.
     variants = dict.fromkeys((error, without_name))
     signatures = dict.fromkeys(map(error_signature, variants))
     budget = None if health.shortage is None else health.shortage.budget.key
-    return [(job.tenant, health.condition, health.cause, health.detail, budget, state, each) for each in signatures]
+    cause = (job.tenant, health.condition, health.cause, health.detail, budget, state, any(health.stopped))
+    return [(*cause, each) for each in signatures]
 
 
 def _retry_state(health: JobHealth) -> OccurrenceState | None:

@@ -58,7 +58,8 @@ class OccurrenceCounts:
         rows = islice(self._machine.walk_listed(job.tenant, job.name, since_ms=since_ms, step=SCAN_MAX), SCAN_MAX)
         for row in takewhile(lambda row: row.due_ms >= since_ms, rows):
             for bucket, count in _spread(row, from_bucket):
-                counts[bucket, _KINDS.get(shown_state(self._machine, row), "open")] += count
+                kind = "failed" if row.held else _KINDS.get(shown_state(self._machine, row), "open")
+                counts[bucket, kind] += count
                 if row.held:
                     counts[bucket, "held"] += count
         return counts

@@ -72,6 +72,7 @@ SCAN_READ_MS = 10_000  # for one job's sealed work
 JOBS_STEP = 200
 SUMMARIES_STEP = 50
 HOLDS_STEP = 500
+HOLDS_SORTED_MAX = 10_000  # for each job. A kill can hold a whole backlog, and callers wait for the scan.
 SHOWN_MAX = 200
 PAGE_MAX = 500
 HOLDERS_MAX = 3
@@ -276,6 +277,11 @@ class Overviews(MachineResource):
         holds = JobHolds(self._machine, tenant, name)
         before = None
         while rows := self._machine.occurrences(tenant, name, before, HOLDS_STEP, held=True):
+            if scan.held[name] >= HOLDS_SORTED_MAX:
+                unsorted = max(len(rows), dict(self._machine.count_holds())[tenant, name] - scan.held[name])
+                holds.add_unsorted(rows[0], unsorted)
+                scan.held[name] += unsorted
+                break
             for row in rows:
                 holds.add(row)
             scan.held[name] += len(rows)
@@ -523,6 +529,7 @@ class Overviews(MachineResource):
             switch_id=health.pause_id or ("" if switch is None else switch.switch),
             switch_mode=switch_pb2.SwitchMode.ValueType(switch.mode if switch else 0),
             disabled=job.spec.is_disabled,
+            stopped_groups=self._machine.count_stopped(job.tenant, job.name)[0],
         )
         if health.troubled:
             summary.since_wall_ms = health.since_ms
@@ -598,7 +605,10 @@ class Overviews(MachineResource):
             if doubts and doubts == len(holds):
                 return f"it stays held until an operator {path_holds.WORDS[path_holds.cause_of(holds[0].key)].until}"
             if doubts:
-                return "it stays held until its effects in doubt are settled; later occurrences still run"
+                others = "its group waits" if row.group else "later occurrences still run"
+                return f"it stays held until its effects in doubt are settled; {others}"
+            if row.group:
+                return "its group waits until its held events are retried or given up"
         return "it stays held until an operator retries or resolves it"
 
 

@@ -12,6 +12,7 @@ from sidecar.core.jobs import reasons
 from sidecar.core.jobs.occurrence_rows import OccurrenceState
 from sidecar.services.calls.access.secret_text import secret
 from sidecar.services.diagnoses.health import JobHealth
+from sidecar.text import stopped_groups
 from sidecar.text.brief_errors import brief_error
 from sidecar.text.display import pluralize
 from sidecar.text.frozen.stored import without_advice
@@ -39,7 +40,8 @@ def state_problem(members: Sequence[JobHealth], place: str = "", *, lone_tenant:
     else:
         jobs = f"{len(members)} jobs" if omits_tenant else f"{len(members)} jobs of {first.job.tenant}"
     if count := sum(each.occurrences for each in members):
-        return f"{pluralize(count, 'occurrence')} of {jobs} {_describe_outcome(first, count)}{place}."
+        outcome = _describe_outcome(first, count)
+        return f"{pluralize(count, 'occurrence')} of {jobs} {outcome}{place}{_count_stopped(members)}."
     if first.losses:
         subject = f"An occurrence of {jobs} has" if len(members) == 1 else f"Occurrences of {jobs} have each"
         return f"{subject} lost {first.detail}, and may be crashing them."
@@ -49,7 +51,14 @@ def state_problem(members: Sequence[JobHealth], place: str = "", *, lone_tenant:
 def state_headline(members: Sequence[JobHealth], place: str) -> str:
     """Return what has happened to a group's occurrences without the jobs and the error, or "" if it counts none."""
     count = sum(each.occurrences for each in members)
-    return f"{count:,} {_describe_outcome(members[0]._replace(error=''), count)}{place}" if count else ""
+    if not count:
+        return ""
+    return f"{count:,} {_describe_outcome(members[0]._replace(error=''), count)}{place}{_count_stopped(members)}"
+
+
+def _count_stopped(members: Sequence[JobHealth]) -> str:
+    groups, waiting = map(sum, zip(*(each.stopped for each in members), strict=True))
+    return f"; in all, {stopped_groups.describe(groups, waiting)}" if groups else ""
 
 
 def _describe_outcome(health: JobHealth, count: int) -> str:
@@ -59,7 +68,8 @@ def _describe_outcome(health: JobHealth, count: int) -> str:
     if health.cause == JobCause.JOB_CAUSE_HELD:
         if health.doubt is not None:
             why = f": {DOUBTS[health.doubt.cause].format(health.doubt.function or 'an effect')}"
-        return f"{'is' if count == 1 else 'are'} held for review{why}{evidence}"
+        failed = "failed and " if health.about and health.about.state is OccurrenceState.FAILED else ""
+        return f"{failed}{'is' if count == 1 else 'are'} held for review{why}{evidence}"
     if health.cause == JobCause.JOB_CAUSE_MISSED:
         return f"{'was' if count == 1 else 'were'} missed{why}"
     assert health.about is not None, "a failure has an occurrence"

@@ -22,7 +22,7 @@ export function stopButton(job, reload, subject = fullName(job), role = "OPERATO
 
 function describeQueuedWork(mode) {
   if (mode === "KILL")
-    return "All queued work is cancelled, including triggered and one-shot work. Resuming does not run it, but you can then retry it.";
+    return "All queued work is cancelled, including triggered and one-shot work. Resuming does not run it, but you can then retry it. A group of triggers waits until its events are retried or given up.";
   return "Triggered, backfilled, retried and one-shot work stays queued, and starts when you resume. Other occurrences that have not started are skipped.";
 }
 
@@ -63,7 +63,8 @@ export async function stop(job, reload, modes = MODES) {
         `${pluralize(activeRuns, "active run")} will ${mode === "KILL" ? "be interrupted" : "continue"}.`,
         `${queueSize}${describeQueuedWork(mode)}`,
         job ? await nextDue(job) : effectOnLeaders,
-        "Recurring occurrences that become due in the meantime are skipped, and you can backfill them later. New triggers are rejected.",
+        "Recurring occurrences that become due in the meantime are skipped, and you can backfill them later.",
+        `New triggers are rejected${mode === "PAUSE" ? ", but those with a key or a group are queued" : ""}.`,
       ];
     },
     perform: async (by, { tenant = job?.tenant, mode }) => {

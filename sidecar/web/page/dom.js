@@ -260,7 +260,7 @@ export function condition(job) {
 // Render an occurrence's state as an icon and a label. `text` replaces the label.
 export function outcome(row, text) {
   const name = row.state.replace("OCCURRENCE_STATE_", "");
-  if (row.held) return state("held", text ?? HELD);
+  if (row.held) return state("held", text ?? (name === "UNKNOWN" ? HELD : `${capitalize(name.toLowerCase())}, held`));
   if (row.rejected) return state("skipped", "Rejected");
   const shape = name === "SUCCEEDED" ? "fine" : OUTCOME_SHAPES[name];
   return state(row.effectsMerged ? "missed" : shape, text ?? capitalize(name.toLowerCase()));

@@ -55,7 +55,7 @@ async function loadJob(tenant, name) {
     upcoming,
     overview,
     pending,
-    held,
+    { occurrences: held = [] },
   ] = await Promise.all([
     call("JobService.GetJob", of),
     call("JobService.ListOccurrences", { tenant, job: name, pageSize: 50 }),
@@ -64,7 +64,7 @@ async function loadJob(tenant, name) {
     call("JobService.PreviewJob", { ...of, count: 3 }),
     call("OverviewService.GetOverview", { tenant, search: `${tenant}/${name}`, pageSize: 50 }),
     call("ApprovalService.ListApprovals", { tenant, job: name }),
-    listAll("JobService.ListOccurrences", { tenant, job: name, heldOnly: true }, "occurrences"),
+    call("JobService.ListOccurrences", { tenant, job: name, heldOnly: true, pageSize: 50 }),
   ]);
   const summary = overview.jobs?.find((each) => each.name === name) ?? {
     ...of,
@@ -116,7 +116,9 @@ export function show(
     about.Budget = job.cost.budgets.map((name, at) => [at > 0 && ", ", h("a", { href: budgetUrl(name) }, name)]);
   // This view has its own buttons for these.
   const actions = summary.problem?.actions.filter((each) => !["backfill", "resume"].includes(each.name)) ?? [];
-  const [repair, ...alternatives] = repairButtons(actions, { job: summary }, fullName(job), reload);
+  const alone = { example: summary, count: 1, jobPrefix: job.name };
+  const [repair, ...alternatives] = repairButtons(actions, { job: summary, group: alone }, fullName(job), reload);
+  const retryAll = actions.find((each) => each.name === "retry_all")?.command;
   // Do not offer a trigger or a backfill while an occurrence is held, because either could repeat its effects.
   const mayRun = !stoppedBy && !held.length && !occurrences.some(doubtCount);
   const runButtons = mayRun && [
@@ -145,6 +147,7 @@ export function show(
         facts(totals),
       ),
       summary.explanation && describeProblem(summary),
+      retryAll && h("p", { class: "soft" }, "To retry all held events in order: ", h("code", null, retryAll)),
       h(
         "div",
         { class: "acts" },

@@ -130,8 +130,27 @@ export const listMembers = (group) =>
     "jobs",
   );
 
+// List all holds of jobs with stopped groups of triggers. A group needs all its events, whatever their states are.
+async function listHeld(group) {
+  const filter = { tenant: group.example.tenant, jobPrefix: group.jobPrefix, heldOnly: true };
+  const members = group.groupId ? await listMembers(group) : [group.example];
+  const jobs = new Map(members.map((job) => [job.name, job]));
+  const rows = await listAll("JobService.ListOccurrences", filter, "occurrences");
+  return rows
+    .filter((row) => jobs.has(row.job))
+    .reverse()
+    .map((row) => addJobFacts(row, jobs.get(row.job)));
+}
+
+const addJobFacts = (row, { atMostOnce, switchId }) => ({
+  ...row,
+  repeats: Boolean(atMostOnce && row.mayHaveStarted),
+  paused: Boolean(switchId),
+});
+
 // List the occurrences that have failed, been missed or been held since each job of the group began to need attention.
 async function listOccurrences(group) {
+  if (group.example.stoppedGroups && group.example.cause === "JOB_CAUSE_HELD") return listHeld(group);
   const filter = {
     tenant: group.example.tenant,
     jobPrefix: group.jobPrefix,
@@ -158,10 +177,7 @@ async function listOccurrences(group) {
   const own = rows.flat().filter((row) => jobs.has(row.job) && hasSameCause(row) && isRecent(row));
   // A backfill shares its key with the scheduled occurrence, so only the newer of the two is retried.
   const newestByKey = new Map(own.reverse().map((row) => [`${row.job}/${row.idempotencyKey}`, row]));
-  return [...newestByKey.values()].map((row) => {
-    const { atMostOnce, switchId } = jobs.get(row.job);
-    return { ...row, repeats: Boolean(atMostOnce && row.mayHaveStarted), paused: Boolean(switchId) };
-  });
+  return [...newestByKey.values()].map((row) => addJobFacts(row, jobs.get(row.job)));
 }
 
 // Call `send` for each item, and return the rejections. Stop if the cluster does not answer.

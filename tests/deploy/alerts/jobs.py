@@ -173,6 +173,24 @@ def hold_is_settled(fleet):
     fleet.expect(after=1)
 
 
+@scenario("GroupsStopped", "JobFailed", "JobHeld", beyond_cap=True)
+def stopped_group_is_retried(fleet):
+    succeed_often(fleet)
+    fleet.join()
+    fleet.define()
+    fleet.handlers[JOB] = partial(fail, stops_group=True)
+    first, *_ = (fleet.do(c.TriggerJob(tenant="t", name=JOB, payload=b"{}", group="a", **WHO)) for _ in range(3))
+    summary = "{} has stopped groups: 1, and events behind their holds: 2"
+    repair = f"tenure job retry {QUOTED} --all --state held --reason 'the cause is fixed'"
+    stopped = job_alert(
+        fleet.has_series, "GroupsStopped", "warning", summary, "tenure job held --tenant t", repair=repair
+    )
+    fleet.expect(failed(fleet.has_series), held(fleet.has_series), stopped, after=3)
+    fleet.handlers.clear()
+    fleet.do(c.RetryOccurrence(tenant="t", job=JOB, due_ms=first.due_ms, sequence=first.sequence, **WHO))
+    fleet.expect(after=15)
+
+
 @scenario("KeysInDoubt")
 def key_in_doubt_is_settled(fleet):
     fleet.expect(after=1)

@@ -56,6 +56,19 @@ async def fail_triggers_then_succeed(cluster: Cluster, name: str, payloads: Sequ
     await agent.complete(await agent.claim(name))
 
 
+async def stop_groups(cluster: Cluster, name: str, groups: Mapping[str, int]) -> Agent:
+    """Create a job of the tenant "other", send each group its number of events, and fail the first of each."""
+    await eventually(lambda: machine(cluster).level == LEVEL)
+    stubs = cluster.stubs(local=True)
+    agent = Agent(stubs.job, await open_session(stubs, tenant="other", ttl_ms=600_000), "other", stubs.dedup)
+    await apply(stubs, definition(name, "other"), actor="ann")
+    for group, count in groups.items():
+        for number in range(count):
+            await trigger(stubs, name, "other", payload=f"event {number}".encode(), group=group)
+        await agent.fail(await agent.claim(name), "the model is down", retryable=False, stops_group=True)
+    return agent
+
+
 async def overview_with(cluster: Cluster, **causes: int) -> overview_pb2.GetOverviewResponse:
     """Wait until exactly these numbers of jobs need attention for each cause, and return that overview."""
     stub = overview_pb2_grpc.OverviewServiceStub(cluster.stubs().channel)

@@ -12,16 +12,16 @@ const PAGE_SIZE = 50;
 const REQUESTS_MAX = 20;
 const STATES = ["Failed", "Missed", "Unknown", "Pending", "Running", "Retrying", "Succeeded", "Skipped", "Cancelled"];
 
-export const listUrl = ({ job = "", state = "", key = "" }, page = "") =>
-  `#/occurrences/${[job, state, key, page].map(encodeURIComponent).join("/")}`.replace(/\/+$/, "");
+export const listUrl = ({ job = "", state = "", key = "", group = "" }, page = "") =>
+  `#/occurrences/${[job, state, key, page, group].map(encodeURIComponent).join("/")}`.replace(/\/+$/, "");
 
-export async function load(job = "", state = "", key = "", page = "") {
-  const request = { newestFirst: true, triggerKey: key };
+export async function load(job = "", state = "", key = "", page = "", group = "") {
+  const request = { newestFirst: true, triggerKey: key, group };
   if (job.endsWith("*")) request.jobPrefix = job.slice(0, -1);
   else request.job = job;
   if (state === "held") request.heldOnly = true;
   else if (state) request.state = `OCCURRENCE_STATE_${state.toUpperCase()}`;
-  const found = { filter: { job, state, key }, page, rows: [], remembered: [], next: page };
+  const found = { filter: { job, state, key, group }, page, rows: [], remembered: [], next: page };
   try {
     for (let sent = 0; sent < REQUESTS_MAX && found.rows.length < PAGE_SIZE; sent++) {
       // The API's "unknown" includes held occurrences, which are dropped here. Request full pages to get past them.
@@ -114,7 +114,7 @@ function renderRemembered(key) {
   );
 }
 
-function filterForm({ job, state, key }) {
+function filterForm({ job, state, key, group }) {
   const states = choice("state", {
     "": "Any",
     held: HELD,
@@ -143,6 +143,7 @@ function filterForm({ job, state, key }) {
       "Job",
       h("input", { type: "search", name: "job", value: job, placeholder: "name, or prefix*", autocapitalize: "off" }),
     ),
+    field("Group", h("input", { type: "search", name: "group", value: group, autocapitalize: "off" })),
     field("State", states),
     h("button", { class: "go" }, "Find"),
   );
@@ -176,11 +177,17 @@ export function summarize(row) {
     "div",
     { class: "story" },
     workLink(row),
+    groupLink(row),
     caveats && h("b", { class: "late" }, caveats),
     h("span", { class: "soft" }, totals.filter(Boolean).join(", ")),
     error && briefError(error),
   );
 }
+
+// A viewer gets only a digest of the name, which selects nothing.
+export const groupLink = ({ job, group }) =>
+  group &&
+  h("span", { class: "soft" }, "Group ", hasRole("AGENT") ? h("a", { href: listUrl({ job, group }) }, group) : group);
 
 // An occurrence without a stored payload is known by its due time.
 export const workLink = (row) =>

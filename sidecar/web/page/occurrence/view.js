@@ -12,6 +12,7 @@ import { count, dollars, elapsed, fullTime, number, renderTime, renderTimes, set
 import { block, formatJson, prepareValue } from "../values.js";
 import { answers, confirmAnswer, describeHold, pathHolds, renderQuestion } from "./doubts.js";
 import { effectList } from "./effects.js";
+import { groupLink } from "./list.js";
 import { callName, periods, shapeOf, stateOf, sumCosts } from "./periods.js";
 
 // What the user has opened or unfolded on the current occurrence, and the values that were fetched for it.
@@ -104,6 +105,7 @@ export function show(data, reload, _, redraw) {
         null,
         h("div", { class: "title" }, h("h1", { tabindex: -1 }, of.job), outcome(row, story.status)),
         row.payloadExcerpt && h("p", { class: "excerpt" }, row.payloadExcerpt),
+        row.group && h("p", null, groupLink(row)),
         h("p", { class: "soft" }, `Due ${fullTime(row.dueWallMs)}, `, renderTime(row.dueWallMs)),
       ),
       facts(totals),

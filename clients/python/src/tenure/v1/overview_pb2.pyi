@@ -210,6 +210,7 @@ class JobSummary(_message.Message):
     DISABLED_FIELD_NUMBER: _builtins.int
     PROBLEM_FIELD_NUMBER: _builtins.int
     SWITCH_MODE_FIELD_NUMBER: _builtins.int
+    STOPPED_GROUPS_FIELD_NUMBER: _builtins.int
     tenant: _builtins.str
     name: _builtins.str
     owner: _builtins.str
@@ -255,6 +256,8 @@ class JobSummary(_message.Message):
     """True if `JobSpec.enabled` is false."""
     switch_mode: _switch_pb2.SwitchMode.ValueType
     """The mode of the switch `switch_id`."""
+    stopped_groups: _builtins.int
+    """As in Job."""
     @_builtins.property
     def recent(self) -> _containers.RepeatedScalarFieldContainer[_job_pb2.OccurrenceState.ValueType]:
         """The states of the last 12 occurrences at most, oldest first. One that is `Occurrence.rejected` is SKIPPED here."""
@@ -306,10 +309,11 @@ class JobSummary(_message.Message):
         disabled: _builtins.bool = ...,
         problem: Global___Problem | None = ...,
         switch_mode: _switch_pb2.SwitchMode.ValueType = ...,
+        stopped_groups: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["cost", b"cost", "problem", b"problem"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["at_most_once", b"at_most_once", "awaiting_approval", b"awaiting_approval", "can_retry", b"can_retry", "cause", b"cause", "caveat", b"caveat", "condition", b"condition", "cost", b"cost", "disabled", b"disabled", "due_wall_ms", b"due_wall_ms", "explanation", b"explanation", "failed_triggers", b"failed_triggers", "free_slots", b"free_slots", "last_success_wall_ms", b"last_success_wall_ms", "name", b"name", "next_due_wall_ms", b"next_due_wall_ms", "otherwise", b"otherwise", "owner", b"owner", "payload_excerpt", b"payload_excerpt", "postponed_by", b"postponed_by", "postponed_until_wall_ms", b"postponed_until_wall_ms", "problem", b"problem", "recent", b"recent", "recent_held", b"recent_held", "revision", b"revision", "runbook_url", b"runbook_url", "schedule_text", b"schedule_text", "sequence", b"sequence", "since_wall_ms", b"since_wall_ms", "switch_id", b"switch_id", "switch_mode", b"switch_mode", "tenant", b"tenant", "workers", b"workers"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["at_most_once", b"at_most_once", "awaiting_approval", b"awaiting_approval", "can_retry", b"can_retry", "cause", b"cause", "caveat", b"caveat", "condition", b"condition", "cost", b"cost", "disabled", b"disabled", "due_wall_ms", b"due_wall_ms", "explanation", b"explanation", "failed_triggers", b"failed_triggers", "free_slots", b"free_slots", "last_success_wall_ms", b"last_success_wall_ms", "name", b"name", "next_due_wall_ms", b"next_due_wall_ms", "otherwise", b"otherwise", "owner", b"owner", "payload_excerpt", b"payload_excerpt", "postponed_by", b"postponed_by", "postponed_until_wall_ms", b"postponed_until_wall_ms", "problem", b"problem", "recent", b"recent", "recent_held", b"recent_held", "revision", b"revision", "runbook_url", b"runbook_url", "schedule_text", b"schedule_text", "sequence", b"sequence", "since_wall_ms", b"since_wall_ms", "stopped_groups", b"stopped_groups", "switch_id", b"switch_id", "switch_mode", b"switch_mode", "tenant", b"tenant", "workers", b"workers"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
