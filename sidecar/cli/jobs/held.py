@@ -52,7 +52,7 @@ async def list_held(target: Target, job: Jobs = "", limit: Limit = 0, everywhere
             await _print_each(target, channel, found)
         grouped = dict.fromkeys((each.tenant, each.job) for each in found if each.group)
         jobs = [(await job_helpers.explain_at(target, channel, *each, 0)).job for each in grouped]
-    if stopped := job_helpers.stopped_group_lines(jobs, selection.name, flags):
+    if stopped := job_helpers.stopped_group_lines(jobs, flags, selection.name):
         output.lines(["", *stopped])
     elif sum(each.can_retry for each in found) > 1:
         output.lines(["", *repairs.list_footer(found, selection, "held", flags)])

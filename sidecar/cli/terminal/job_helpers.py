@@ -146,8 +146,8 @@ def format_excerpt(occurrence: job_pb2.Occurrence) -> str:
     return work and f" ({work})"
 
 
-def stopped_group_lines(jobs: Sequence[job_pb2.Job], name: str, flags: str) -> list[str]:
-    """Count the jobs' stopped groups, and give the command that retries them. ``name`` selects the jobs in a tenant."""
+def stopped_group_lines(jobs: Sequence[job_pb2.Job], flags: str, pattern: str = "*") -> list[str]:
+    """Count the jobs' stopped groups, and give the command that retries them. It uses ``pattern`` for several jobs."""
     stopped = [each for each in jobs if each.stopped_groups]
     if not stopped:
         return []
@@ -155,6 +155,7 @@ def stopped_group_lines(jobs: Sequence[job_pb2.Job], name: str, flags: str) -> l
     waiting = sum(each.waiting_behind_holds for each in stopped)
     is_killed = any(display.enum(each, "switch_mode") == "kill" for each in stopped)
     advice = f"End the kill switch first. {stopped_groups.ADVICE}" if is_killed else stopped_groups.ADVICE
+    name = stopped[0].name if len(stopped) == 1 else pattern
     names = dict.fromkeys(display.pasteable(f"{each.tenant}/{name}") for each in stopped)
     commands = (stopped_groups.retry_command(Shell(flags=flags), each) for each in names)
     return [f"{label('groups')}{stopped_groups.describe(groups, waiting)}", f"{label('')}{advice}", *commands]

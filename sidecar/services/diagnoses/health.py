@@ -277,7 +277,7 @@ class HealthCheck:
         # For a retried, backfilled, deferred or approved occurrence, measure the wait from when it became ready. Its
         # due time may be long past, so measuring from the due time would wrongly report the job as late.
         requeued = waiting.is_deferred or waiting.retries or waiting.asked or waiting.origin is Origin.BACKFILL
-        # That holds too for a long run that has lost its replica in a deploy, and for one that has waited for its group.
+        # That holds too for a long run that has lost its replica in a deploy, and after a wait in a group.
         is_ready_anew = requeued or waiting.lost_in_a_row or waiting.group
         waits_ms = ready_for_ms if is_ready_anew else self._views.wall_ms() - waiting.due_ms
         is_late = waits_ms > LATE_MS + job.spec.jitter_ms

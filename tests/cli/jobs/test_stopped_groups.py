@@ -36,22 +36,20 @@ async def test_failure_is_loud_and_one_command_retries_in_order(tmp_path: Path) 
         agent = await stop_groups(cluster, "support", {"it's 7": 3, "b": 1})
         await overview_with(cluster, held=1)
         *_, behind, first = machine(cluster).occurrences("other", "support", None, 10)
-        views = {"status": 1, "job held": 0, "job show support": 0, f"explain support {first.due_ms}": 0}
+        views = {"status --all": 1, "job held": 0, "job show support": 0, f"explain support {first.due_ms}": 0}
         for command, status in views.items():
             text = await run(cluster, command, status)
-            print(text)
             assert "2 stopped groups with 2 events waiting behind holds" in text
             assert re.search("failed and (are )?held for review", text)
             assert "support --all --state held" in text
             assert "the model is down" in text or command == "job show support"
             assert not re.search("unknown|Find out", text)
         text = await run(cluster, f"explain support {behind.due_ms}")
-        print(text)
         assert f"(sequence {first.sequence}), which is held" in text
         assert "No worker" not in text
 
         listed = await run(cluster, 'job occurrences support --group "it\'s 7"')
-        assert ("GROUP" in listed, listed.count("event ")) == (True, 3)
+        assert (" group payload " in listed, listed.count("event ")) == (True, 3)
         await run(cluster, "job trigger support --group '' --reason try", status=2)
         await run(cluster, "job trigger support --group b --key k --payload last --reason try")
         assert "2 queued again" in await run(cluster, "job retry support --state held --reason back --yes")
@@ -68,7 +66,6 @@ async def test_killed_events_are_given_up_singly_and_in_bulk(tmp_path: Path) -> 
         await stop_groups(cluster, "support", {"a": 3, "b": 2})
         await run(cluster, "kill support --reason harm")
         text = await run(cluster, "job held")
-        print(text)
         assert "End the kill switch first" in text
         assert "waits until its killed events are retried or given up" in await run(
             cluster, "resume support --reason ok"
@@ -77,7 +74,6 @@ async def test_killed_events_are_given_up_singly_and_in_bulk(tmp_path: Path) -> 
 
         killed = machine(cluster).occurrences("other", "support", None, 1)[0]
         text = await run(cluster, f"explain support {killed.due_ms}")
-        print(text)
         assert "Its group waits" in text
         assert "Find out" not in text
         await run(cluster, f"job resolve support {killed.due_ms} --attempt 0 --as failed --reason old")

@@ -175,6 +175,7 @@ def hold_is_settled(fleet):
 
 @scenario("GroupsStopped", "JobFailed", "JobHeld", beyond_cap=True)
 def stopped_group_is_retried(fleet):
+    fleet.expect(after=1)
     succeed_often(fleet)
     fleet.join()
     fleet.define()
