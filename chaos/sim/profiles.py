@@ -87,6 +87,7 @@ class Shape:
     effects: bool = False
     # True if all jobs have one priority, and workers often hand their runs over or lose their session during an effect.
     deploys: bool = False
+    group_weight: int = 12  # how often operators queue triggers in a group, and how often they end its holds
     cancels: bool = False  # True if operators also cancel occurrences, and disable and enable jobs
     wakes: bool = False  # True if operators also wake occurrences, and turn ``replica_backoff`` off and on
     healthy: bool = False  # True if none of the faults can make an agent lose its session
@@ -726,6 +727,22 @@ PROFILES: dict[str, Profile] = {
         "jobs with effects, whose occurrences operators wake in any state, and whose backoff they turn off and on",
         replace(_JOBS, faults=(("kill", 10), ("snapshot", 10)), effects=True, wakes=True),
         seconds=(12, 16),
+    ),
+    "jobs-groups": Profile(
+        "groups of triggers with effects, under switches, crashes and clocks that step back",
+        replace(
+            _JOBS,
+            agents=0,
+            job_count=3,
+            workers=3,
+            faults=(("wall_step_all", 20), ("wall_nudge", 10), ("kill", 5), ("snapshot", 10)),
+            switch_weight=30,
+            group_weight=200,
+            effects=True,
+        ),
+        nodes=(1,),
+        swarm=False,
+        seconds=(14, 20),
     ),
     "jobs-busy": Profile(
         "short runs and hasty operators on a single node, so that the time goes into the state machine and its twin",

@@ -7,7 +7,8 @@ from msgspec.structs import replace
 from chaos.sim.actors.repairs import Repairer
 from chaos.sim.actors.senders import TTL_MS, Sender
 from chaos.sim.checkers.effects import EffectsChecker
-from chaos.sim.checkers.leases import HistoryChecker
+from chaos.sim.checkers.groups import GroupChecker, Members
+from chaos.sim.checkers.leases import Applied, HistoryChecker
 from chaos.sim.nodes.api import ApiProcess
 from chaos.sim.nodes.backups import Backup, Restores, save_backup
 from chaos.sim.profiles import MILLISECOND, SECOND
@@ -17,6 +18,8 @@ from chaos.sim.world.raft_invariants import RaftInvariants
 from chaos.sim.world.routes import Routes
 from chaos.sim.world.world import Host, World
 from sidecar.core.commands import Limits, SetLimits
+from sidecar.core.kernel.results import Rejected
+from sidecar.core.machine import Machine
 
 # A restore takes longer than a TTL, so no agent still relies on the old cluster when the new one starts.
 _OUTAGE_US = TTL_MS * MILLISECOND
@@ -28,9 +31,18 @@ class RestoredWork:
     def __init__(self, world: World) -> None:
         self._world = world
         self._effects = EffectsChecker(world)
-        self._history = HistoryChecker(world, self._effects.on_apply)
+        self._groups = GroupChecker(world)
+        self._members_at: dict[int, Members] = {}  # by log index
+        self._history = HistoryChecker(world, self._on_apply)
         self._backup: Backup | None = None
         self._restores: Restores | None = None
+
+    def _on_apply(self, host: str, index: int, batch: list[Applied], machine: Machine) -> None:
+        self._effects.on_apply(host, index, batch, machine)
+        for _, request, result, events in batch:
+            self._groups.on_apply(host, None if isinstance(result, Rejected) else request.command, events)
+        self._groups.compare(host, machine)
+        self._members_at[index] = dict(self._groups.members)
 
     def boot(self, host: Host) -> ApiProcess:
         if self._restores is not None:
@@ -84,11 +96,14 @@ class RestoredWork:
         world.raft = RaftInvariants(new, world.volumes)
         for name, host in world.hosts.items():
             host.disk.volume = world.volumes[name] = LogVolume(name, new)
-        self._history = HistoryChecker(world, self._effects.on_apply)
+        self._history = HistoryChecker(world, self._on_apply)
         self._history.continue_after(history)
         self._history.session_safe = history.session_safe
         self._restores = Restores(world, self._backup.content)
         self._effects.on_restore(self._backup.last_index)
+        self._members_at = {at: each for at, each in self._members_at.items() if at <= self._backup.last_index}
+        self._groups.on_restore(self._members_at[max(self._members_at)])
+        self._members_at[self._backup.last_index] = dict(self._groups.members)
         self._operator.paused = True
         self._operator.is_thorough = True
         if restores_left and world.chance(500):

@@ -13,6 +13,7 @@ from msgspec.structs import replace
 from chaos.sim.actors.agents import Agent, Reader, Step
 from chaos.sim.actors.sick_workers import BrokenWorker, BusyWorker, SickWorker
 from chaos.sim.actors.workers import Worker
+from chaos.sim.checkers import groups
 from chaos.sim.checkers.budgets import TEAM
 from chaos.sim.checkers.due_times import due_times
 from chaos.sim.checkers.jobs import JobKey
@@ -52,6 +53,7 @@ from sidecar.core.commands import (
 from sidecar.core.coordination.record_rows import Record, RecordState
 from sidecar.core.extensions.budgets.specification import BudgetSpec, Cap, WhenSpent, Window
 from sidecar.core.extensions.budgets.windows import DAY_MS, HOUR_MS
+from sidecar.core.jobs.occurrence_rows import Occurrence
 from sidecar.core.jobs.specification import (
     ApprovalCondition,
     ApprovalPolicy,
@@ -82,6 +84,7 @@ LIMIT = "api"  # name of the shared limit that some jobs use
 MANUAL = Schedule(kind=ScheduleKind.MANUAL)
 _CRONS = ("* * * * *", "*/2 * * * *", "0,30 * * * *", "30 2 * * *", "30 1,2 * * *", "*/7 2 * * *", "0 */2 * * *")
 _ZONES = ("UTC", "America/New_York", "Europe/Berlin", "Australia/Lord_Howe", "Asia/Kolkata")
+_GROUPS = ("ann", "ann", "bob")
 _KINDS = ("plain", "once", "recorded", "long", "batch", "plain")
 
 
@@ -211,6 +214,7 @@ class Operator(Agent):
         self._maker = SpecMaker(world)
         self._others = 0
         self._triggers = 0
+        self._last_keyed: TriggerJob | None = None
         self._switches: list[tuple[str, str]] = []  # (tenant, ID) of every switch that this operator has set
         self._actions: tuple[tuple[int, Callable[[], Step]], ...] = (
             (14, self._edit),
@@ -221,6 +225,8 @@ class Operator(Agent):
             (8, self._interrupt),
             (10, self._resolve),
             (12, self._retry),
+            (world.shape.group_weight, self._queue_in_group),
+            (world.shape.group_weight, self._unblock_group),
             (world.shape.switch_weight, self._set_switch),
             (world.shape.switch_weight, self._clear),
             (world.shape.new_job_weight, self._define_another),
@@ -236,7 +242,7 @@ class Operator(Agent):
             (30 * world.shape.wakes, self._toggle_backoff),
         )
         if world.shape.sick_workers:
-            self._actions = ((1, lambda: self._queue_work(self._pick_job())),)
+            self._actions = ((10, lambda: self._queue_work(self._pick_job())), (1, self._unblock_group))
         self.finished = False
 
     def _live(self) -> Step:
@@ -301,14 +307,53 @@ class Operator(Agent):
         yield self._sleep(self._world.between(0, 2 * SECOND))
         yield from self._call_with_retries(lambda: self._define(key))
 
-    def _trigger(self, key: JobKey | None = None, *, despite_pause: bool = False) -> Step:
+    def _has_groups(self) -> bool:
+        return self._checker.jobs is not None and self._checker.jobs.level >= groups.LEVEL
+
+    def _trigger(self, key: JobKey | None = None, *, despite_pause: bool = False, group: str = "") -> Step:
+        world = self._world
         tenant, name = key or self._pick_job()
         self._triggers += 1
         payload = f"{self.name}-{self._triggers}".encode() if self._world.chance(500) else None
         command = TriggerJob(
             tenant=tenant, name=name, actor=self.name, reason="sim", payload=payload, despite_pause=despite_pause
         )
+        if self._has_groups() and (group or world.chance(250)):
+            command = replace(command, group=group or world.rng.choice(_GROUPS))
+        if self._has_groups() and world.chance(300):
+            command = self._last_keyed = replace(command, key=f"event-{self.name}-{self._triggers}")
         self._note_rejection((yield from self._call(command)))
+
+    def _queue_in_group(self) -> Step:
+        """Send a few triggers to one group. Sometimes deliver an earlier one again."""
+        key = self._pick_job()
+        group = self._world.rng.choice(_GROUPS)
+        for _ in range(self._world.between(1, 3)):
+            yield from self._trigger(key, group=group)
+        if self._last_keyed is not None and self._world.chance(300):
+            self._note_rejection((yield from self._call(self._last_keyed)))
+
+    def _unblock_group(self) -> Step:
+        """Retry, resolve or cancel a few held occurrences of groups, in any order."""
+        world = self._world
+        tenant = self._pick_job()[0]
+        held = yield from self._read_state(lambda machine: _list_group_holds(machine, tenant))
+        for row in world.rng.sample(held or [], min(3, len(held or []))):
+            which = self._name_occurrence(row)
+            commands: list[Command] = [
+                ResolveOccurrence(**which, attempt=row.attempt, resolution=OccurrenceResolution.FAILED),
+                CancelOccurrence(**which),
+            ]
+            if not world.shape.sick_workers:  # Their checker does not expect the attempts to start again.
+                commands += [
+                    ResolveOccurrence(**which, attempt=row.attempt, resolution=OccurrenceResolution.RETRY),
+                    RetryOccurrence(**which, repeat_at_most_once=True),
+                ]
+            self._note_rejection((yield from self._call(world.rng.choice(commands))))
+
+    def _name_occurrence(self, row: Occurrence) -> dict[str, Any]:
+        which = {"tenant": row.tenant, "job": row.job, "due_ms": row.due_ms, "sequence": row.sequence}
+        return which | {"actor": self.name, "reason": "sim"}
 
     def _queue_work(self, key: JobKey) -> Step:
         """Trigger a job a few times in a row, so that accepted work is queued when the next action happens."""
@@ -631,6 +676,10 @@ class Operator(Agent):
 def _list_doubts(machine: Machine, tenant: str) -> list[Record]:
     """Return the first records in doubt, which are never sealed."""
     return machine.plan_page(tenant, "", "", 20, RecordState.UNKNOWN).finish(Found([])).records
+
+
+def _list_group_holds(machine: Machine, tenant: str) -> list[Occurrence]:
+    return [row for row in machine.held(tenant, 50) if row.group]
 
 
 def _find_unresolved(machine: Machine, tenant: str, job: str) -> list[Any]:

@@ -102,7 +102,9 @@ class Repairer:
     async def _repair(self) -> None:
         world = self._world
         if not world.calm and world.chance(400):
-            await self._call(job_pb2.TriggerJobRequest(tenant=TENANT, name=TRIGGERED, payload=b"order", **_BY))
+            trigger = job_pb2.TriggerJobRequest(tenant=TENANT, name=TRIGGERED, payload=b"order", **_BY)
+            trigger.group = world.rng.choice(("", "", "ann", "ann", "bob"))
+            await self._call(trigger)
         if not world.calm and not self.paused and world.chance(300):
             await self._backfill()
         if world.calm or self.paused or self.is_thorough or world.chance(500):

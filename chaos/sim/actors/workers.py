@@ -757,6 +757,7 @@ class Worker(Agent):
         fail = FailRun(
             tenant=run.tenant, session=self._session, run=run.run_id, token=run.token, error="sim",
             retryable=retryable, retry_after_ms=retry_after_ms,
+            stops_group=bool(run.group) and not retryable and run.token % 2 == 0,
             worker_stopped=work.stopped,
             handed_over=may_hand_over and run.token % 4 != 0,
             spent=work.spent, needed=work.needed, not_now=bool(work.needed),

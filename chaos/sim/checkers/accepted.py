@@ -3,7 +3,7 @@
 Accepted work is a trigger, a backfill, the occurrence of a one-shot job, or an occurrence that was retried by command.
 It may end without a run only in these ways:
   * A kill switch covers it, its job is deleted, its approval is rejected, or its job is in shadow mode.
-  * It is a trigger without a payload, and the overlap policy skips it when it is created.
+  * It is a trigger without a payload, a key or a group, and the overlap policy skips it when it is created.
   * It is a one-shot that becomes due while a backfill of its due time is unfinished or has succeeded.
   * It is a one-shot that becomes due while one with the same payload has yet to start (feature level 10).
   * Its idempotency record already has an outcome.
@@ -139,7 +139,8 @@ class AcceptedWorkChecker:
             return "rejected approval"
         if jobs.jobs[key[:2]].spec.mode is Mode.SHADOW:
             return "shadow mode"
-        if is_new and isinstance(command, TriggerJob) and command.payload is None and self._others_of(key):
+        is_bare = isinstance(command, TriggerJob) and command.payload is None and not (command.key or command.group)
+        if is_new and is_bare and any(not jobs.occurrences[other].group for other in self._others_of(key)):
             return "overlap"
         if is_newly_due and self._is_backfilled(key):
             return "backfill"

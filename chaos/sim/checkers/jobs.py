@@ -23,6 +23,7 @@ from chaos.sim.checkers.accepted import AcceptedWorkChecker, is_one_shot
 from chaos.sim.checkers.backoff import is_failing
 from chaos.sim.checkers.budgets import BudgetChecker
 from chaos.sim.checkers.due_times import due_times, with_origin
+from chaos.sim.checkers.groups import GroupChecker
 from chaos.sim.checkers.limits import LimitChecker
 from chaos.sim.checkers.progress import IN_DOUBT, OccurrenceKey, Progress, ProgressChecker
 from chaos.sim.checkers.rotation import RotationChecker
@@ -120,14 +121,15 @@ class OccurrenceModel:
     despite_pause: bool = False
     wait_max_ms: int = 0  # the longest that the occurrence may wait before it starts
     checkpoint: bytes = b""
-    # True if waiting for a budget, an approval or a switch may have extended the starting deadline. A late start is
-    # then not a violation.
+    # True if waiting for a budget, an approval, a switch or its group may have extended the starting deadline. A late
+    # start is then not a violation.
     gated: bool = False
     client: tuple[bool, bool] = (False, False)  # whether a worker of it has formed plain keys, and followed paths
     first_level: int = 0  # the feature level at the first attempt
     progress: Progress = field(default_factory=Progress)
     payload: bytes | None = None  # a trigger's own payload, or a one-shot job's payload at its due time
     idempotency_key: str = ""  # the key that the latest worker received
+    group: str = ""
     one_shot: bool = False
     retried: bool = False  # True if a ``RetryOccurrence`` command has retried this occurrence
     cancelled: bool = False  # True from a cancellation until a command continues the occurrence
@@ -207,6 +209,7 @@ class JobChecker:
         self.effects = Effects(self)
         self.progress = ProgressChecker(self)
         self.accepted = AcceptedWorkChecker(self)
+        self.groups = GroupChecker(world, lambda key: self.jobs[key].spec if key in self.jobs else None)
         self._sweeps = SweepChecker(world.checkers)
         self._rotation = RotationChecker(self)
         self._sick_workers = SickWorkerChecker(self)
@@ -214,6 +217,10 @@ class JobChecker:
     @property
     def now_us(self) -> int:
         return self._world.now_us
+
+    @property
+    def level(self) -> int:
+        return self._level
 
     def violation(self, kind: str, who: str, text: str) -> None:
         self._checkers.violation(kind, who, text)
@@ -245,6 +252,7 @@ class JobChecker:
                 self._tenants.note_change(tenant)  # After a resume, a later tick releases these rows without an event.
         self._limits.on_apply(host, stamp.cluster_ms, request, result, events)
         self.accepted.begin(command, self._level)
+        self.groups.begin(None if isinstance(result, Rejected) else command)
         self._note_cancellation(command, result)
         self._note_command(command, result, stamp)
         claimed = result.run if isinstance(command, ClaimRun) and isinstance(result, RunClaimed) else ""
@@ -275,6 +283,9 @@ class JobChecker:
                 self._clients.pop(event.session, None)
             elif event.kind in _HANDLERS:
                 _HANDLERS[event.kind](self, host, event)
+            self.groups.event(host, event)
+            if event.kind is Kind.OCCURRENCE_CREATED and self.groups.list_ahead(_key(event)):
+                self.occurrences[_key(event)].gated = True
         for key in dict.fromkeys((*expected, *(_key(event)[:2] for event in self._settlement_events))):
             happened = [event for event in self._settlement_events if _key(event)[:2] == key]
             self._check_each_once(host, key, expected.get(key, []), happened)
@@ -295,8 +306,8 @@ class JobChecker:
     def _is_prompt(self, event: Event) -> bool:
         """Return whether only the round-robin between tenants could have delayed this run.
 
-        Return False if a retry, jitter, a limit, a budget, a record or a replica's backoff could also have delayed it.
-        Below feature level 2 there is no round-robin.
+        Return False if a retry, jitter, a limit, a budget, a record, its group or a replica's backoff could also have
+        delayed it. Below feature level 2 there is no round-robin.
         """
         spec = self.jobs[event.tenant, event.subject].spec
         recorded = event.subject.startswith("recorded")
@@ -305,7 +316,8 @@ class JobChecker:
         # occurrence's jitter.
         jitter_ms = (due.spec if due else spec).jitter_ms
         bound = jitter_ms or spec.limits or spec.budget or self.may_back_off(event.session, event.subject)
-        return self._level >= 2 and event.attempt == 1 and not bound and not recorded
+        was_behind = due is not None and bool(due.group) and (due.gated or due.reopened)
+        return self._level >= 2 and event.attempt == 1 and not (bound or recorded or was_behind)
 
     def _note_command(self, command: object, result: Result, stamp: Stamp) -> None:
         if isinstance(result, Rejected):
@@ -517,6 +529,10 @@ class JobChecker:
         if self._trigger is not None:
             row.despite_pause = self._trigger.despite_pause
             row.payload = self._trigger.payload
+            if self._trigger.key and row.payload is None:
+                row.payload = model.spec.payload
+            row.group = self._trigger.group
+            self._check_intake(host, key, self._trigger)
         if self.is_accepted(row) or (self._level > 1 and row.payload is not None):
             row.wait_max_ms = STARTING_DEADLINE_MAX_MS
         self._missed.pop(key, None)
@@ -524,6 +540,16 @@ class JobChecker:
         self.reach(f"created: {event.cause}")
         if event.cause in ("schedule", "catch_up"):
             self._settlement_events.append(event)
+
+    def _check_intake(self, host: str, key: OccurrenceKey, trigger: TriggerJob) -> None:
+        """Check that a switch admits a new trigger. From feature level 11, a pause queues one with a key or a group."""
+        mode = self.effective(key[:2])
+        if mode is None or (mode is SwitchMode.PAUSE and trigger.despite_pause):
+            return
+        if mode is SwitchMode.PAUSE and self._level >= 11 and (trigger.key or trigger.group):
+            self.reach("trigger queued in a pause")
+        else:
+            self.violation("triggered-while-off", host, f"{key} is accepted, and its job is {mode.name}")
 
     def _on_occurrence_missed(self, host: str, event: Event) -> None:
         if not self.accepted.is_past_reminder(event):
@@ -560,14 +586,15 @@ class JobChecker:
             return
         known = self.occurrences.get(key)
         state = "missed" if known is None else known.state  # A range of missed due times has no model.
-        if state == event.cause != "unknown" and self.accepted.is_named_by(ResolveOccurrence, key):
+        stops_group = self.groups.may_be_held(key)  # Such a hold keeps its true outcome, such as "failed".
+        if state == event.cause != "unknown" and not stops_group and self.accepted.is_named_by(ResolveOccurrence, key):
             self.reach("failure given up")
             return
         row = self.occurrences[key]
-        if row.state != "unknown":
+        if row.state != "unknown" and not stops_group:
             self.violation("outcome-changed", host, f"{key} is resolved {event.cause}, it was {row.state}")
         self.reach(f"resolved: {event.cause}")
-        self._count(key, "unknown", -1)
+        self._count(key, row.state, -1)
         if event.cause == "retry":
             if row.reason != IN_DOUBT:  # Any other hold ends by an operator's order, which overrides a deferral.
                 row.not_before_ms = 0
@@ -666,7 +693,9 @@ class JobChecker:
 
     def _check_may_start(self, host: str, stamp: Stamp, event: Event, key: OccurrenceKey, row: OccurrenceModel) -> None:
         spec = self.jobs[key[:2]].spec
-        running = sum(1 for run in self.live_runs if self.runs[run].key[:2] == key[:2])
+        others = [self.runs[run].key for run in self.live_runs if self.runs[run].key[:2] == key[:2]]
+        # Each group has a slot of its own, but ``concurrent_max`` counts all runs.
+        running = sum(spec.overlap is Overlap.ALLOW or self.occurrences[each].group == row.group for each in others)
         most = spec.concurrent_max if spec.overlap is Overlap.ALLOW else 1
         if running >= most:
             self.violation("overlap", host, f"{event.run} of {key} starts while {running} of {most} run")
@@ -851,14 +880,17 @@ class JobChecker:
     def believe(self, key: JobKey, run: str, belief: RunBelief) -> None:
         """Record that an agent has started working on a run, and check that no other agent is running the job.
 
-        Overlap is permitted if the job allows it, or if the cluster ended one of the runs without an acknowledgement.
+        Overlap is permitted between groups, outside groups if the job allows it, or if the cluster ended one of the
+        runs without an acknowledgement.
         """
         now_us = self._world.now_us
         others = [each for each in self._beliefs.get(key, []) if each.until_us() > now_us]
         mine = self.runs[run]
+        group = self.groups.group_of(mine.key)
         for other in others:
             ended = self.runs[f"r{other.token}"]
-            if not (ended.unacknowledged or mine.unacknowledged or self.allows_overlap(key)):
+            may_overlap = self.groups.group_of(ended.key) != group or (not group and self.allows_overlap(key))
+            if not (ended.unacknowledged or mine.unacknowledged or may_overlap):
                 text = f"{key[1]}: {belief.agent} ({run}) and {other.agent} (r{other.token}) both run it"
                 self.violation("two-runs", belief.agent, text)
         self._beliefs[key] = [*others, belief]
@@ -891,11 +923,13 @@ class JobChecker:
         return lines
 
     def list_unfinished(self) -> list[str]:
-        """Describe each occurrence that is still open, except those that wait for the end of a switch or a day."""
+        """Describe each occurrence that is still open, except those that wait for a switch, a hold or a day."""
         lines = [f"{key} is in a sweep" for key in self._sweeps.awaited]
         for key in self._open:
             row = self.occurrences[key]
-            may_wait = self.effective(key[:2]) is not None or row.waits_a_day
+            ahead = self.groups.list_ahead(key)
+            is_stopped = any(self.groups.may_be_held(each) or self.occurrences[each].waits_a_day for each in ahead)
+            may_wait = self.effective(key[:2]) is not None or row.waits_a_day or is_stopped
             if row.state == "running" or not may_wait:
                 lines.append(f"{key} is {row.state}")
         return lines
@@ -903,6 +937,7 @@ class JobChecker:
     def compare(self, host: str, machine: Machine) -> None:
         """Check that the state machine's tables match the checker's model."""
         self.accepted.compare(host, machine)
+        self.groups.compare(host, machine)
         rows = 0
         for tenant in dict.fromkeys(tenant for tenant, _ in (*self.jobs, *self._settled_before)):
             for job in machine.jobs_with_history(tenant, "", ""):
@@ -953,8 +988,8 @@ class JobChecker:
 class Effects:
     """A simulated external store that agents write to, protected by fencing tokens.
 
-    The store rejects a write if it has already seen a newer token. It tracks tokens per job, or per occurrence if the
-    job allows overlapping runs.
+    The store rejects a write if it has already seen a newer token. It tracks tokens per group. Outside groups, it
+    tracks them per job, or per occurrence if the job allows overlapping runs.
     """
 
     def __init__(self, checker: JobChecker) -> None:
@@ -965,7 +1000,9 @@ class Effects:
     def open(self, run: str) -> bool:
         """Present the run's fencing token to the store. Return False if the token is stale."""
         model = self._checker.runs[run]
-        scope = model.key if self._checker.allows_overlap(model.key[:2]) else model.key[:2]
+        group = self._checker.groups.group_of(model.key)
+        is_alone = not group and self._checker.allows_overlap(model.key[:2])
+        scope = model.key if is_alone else (*model.key[:2], group)
         if model.token < self._highest.get(scope, 0):
             self._checker.reach("effect fenced")
             return False

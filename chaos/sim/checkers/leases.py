@@ -157,6 +157,7 @@ class HistoryChecker:
             self.jobs.budgets.compare(host, machine)
             self.jobs.progress.compare(host, machine)
             self.jobs.accepted.compare(host, machine)
+            self.jobs.groups.compare(host, machine)
 
     def _check_cluster_time(self, host: str, stamp: Stamp) -> None:
         """Check that cluster time never runs ahead of virtual time. Cluster time starts at 0 and may fall behind."""

@@ -23,6 +23,7 @@ from chaos.sim.mutants import (  # noqa: F401
     elections,
     families,
     final_answers,
+    groups,
     jobs,
     recovery,
     restarts,

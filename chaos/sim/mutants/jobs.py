@@ -86,7 +86,7 @@ def key_an_occurrence_without_its_due_time() -> Patches:
 @register_mutant("jobs", "jobs-kill", breaks="overlap two-runs started-while-off")
 def assign_an_occurrence_twice() -> Patches:
     """Keep an occurrence eligible to start after its run has started."""
-    yield Occurrences, "may_start", lambda self, index, retrying: self._jobs.table.get(index.key) is not None
+    yield Occurrences, "may_start", lambda self, index, row: self._jobs.table.get(index.key) is not None
 
 
 @register_mutant("jobs", "jobs-clock", "jobs-kill", breaks="two-runs effect-twice")

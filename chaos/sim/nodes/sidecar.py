@@ -23,6 +23,7 @@ from sidecar.core.commands import AnyCommand, Command, Limits, OpenSession, Requ
 from sidecar.core.jobs.bundles import Kept
 from sidecar.core.kernel.events import Event
 from sidecar.core.kernel.identity import Author
+from sidecar.core.kernel.levels import Feature
 from sidecar.core.kernel.results import Reason, Rejected, Result
 from sidecar.core.machine import Machine
 from sidecar.duties.history import HistoryDuty
@@ -269,13 +270,14 @@ class CoreProcess(NodeProcess):
         """Count what agents have left behind, including unanswered requests. Omit counts of zero.
 
         The simulation opens sessions of its own to check that the nodes converge. These stay open, hold nothing, and
-        are not counted. Neither is accepted work that stays queued because its job is still paused.
+        are not counted. Neither is accepted work that stays queued because its job is still paused, or
+        that waits for its group. The job checker decides whether it may.
         """
         counts = self.machine.counts()
         probes = len(self.machine.sessions(PROBE_TENANT, "", 1_000))
         empty = ("holders", "waiters", "pending", "runs", "workers")
         left = {name: counts[name] for name in empty} | {"sessions": counts["sessions"] - probes}
-        left["pending"] -= self.read_whole(self._count_paused_work) if left["pending"] else 0
+        left["pending"] -= self.read_whole(self._count_kept_work) if left["pending"] else 0
         left["sealed occurrences beyond a history count"] = sum(
             max(0, min(count, self.machine.count_beyond(job, state)))
             for job, history in self.machine.sealed_histories.items()
@@ -286,14 +288,16 @@ class CoreProcess(NodeProcess):
         left |= self.database.count_leftovers() if self.database else {}
         return {name: count for name, count in left.items() if count}
 
-    def _count_paused_work(self) -> int:
+    def _count_kept_work(self) -> int:
         machine = self.machine
-        parked = 0
+        has_groups = machine.level >= Feature.ORDERED_GROUPS  # The rows of an old release lack ``behind``.
+        kept = 0
         for tenant in TENANTS:
             for job in machine.jobs_with_history(tenant, "", ""):
-                if machine.effective_switch(tenant, job) is not None:
-                    parked += sum(row.parked for row in machine.occurrences(tenant, job, None, 100_000))
-        return parked
+                is_off = machine.effective_switch(tenant, job) is not None
+                for row in machine.occurrences(tenant, job, None, 100_000):
+                    kept += (is_off and row.parked) or (has_groups and row.behind and row.state.name == "PENDING")
+        return kept
 
 
 def limits_of(shape: Shape) -> Limits:
