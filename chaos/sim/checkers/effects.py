@@ -13,7 +13,9 @@ from chaos.sim.checkers.leases import Applied
 from chaos.sim.nodes.sidecar import TENANT
 from chaos.sim.world.world import World
 from sidecar.core.commands import RetryOccurrence, SaveStep
+from sidecar.core.coordination.record_rows import ProgressKey
 from sidecar.core.jobs.occurrence_rows import UNFINISHED, progress_key
+from sidecar.core.jobs.steps import Loss
 from sidecar.core.kernel.events import Event, Kind
 from sidecar.core.kernel.results import StepsDropped
 from sidecar.core.machine import Machine
@@ -69,6 +71,7 @@ class EffectsChecker:
         self._not_stored: set[tuple[str, str]] = set()  # runs and steps, whose result the client reported as dropped
         self._unrecorded: set[Work] = set()  # work with effects that a restore has erased from the cluster
         self._stored_at_loss: dict[str, frozenset[tuple[Work, str]]] = {}  # run of a lost cluster -> its steps
+        self._losses: dict[ProgressKey, Loss] = {}  # the reported losses of steps, after the previous entry
         self._ever_paid: set[tuple[str, int]] = set()  # jobs and invoices
         # Each of these tables holds the log index from which its fact is true.
         self._received: dict[tuple[Work, str], int] = {}
@@ -100,7 +103,11 @@ class EffectsChecker:
                 if record is not None and record.first_key:
                     whose = "its own" if record.first_key == record.key else "another occurrence's"
                     self._world.reach(f"effect follows {whose} first try")
-        if any(isinstance(request.command, SaveStep) for _, request, _, _ in batch):
+        # A new step evicts others at once. History that cannot be sealed gives way in any later entry.
+        losses = dict(machine._steps.losses)
+        has_new_loss = any(self._losses.get(key) != loss for key, loss in losses.items())
+        self._losses = losses
+        if has_new_loss or any(isinstance(request.command, SaveStep) for _, request, _, _ in batch):
             self._note_evictions(machine, [event for *_, events in batch for event in events])
 
     def _on_event(self, host: str, event: Event) -> None:

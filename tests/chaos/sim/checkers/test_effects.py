@@ -11,6 +11,7 @@ from chaos.sim.profiles import Shape
 from chaos.sim.world.world import World
 from sidecar.core.commands import OpenSession, Request
 from sidecar.core.kernel.events import Event, Kind
+from sidecar.core.machine import Machine
 
 
 class History:
@@ -27,7 +28,7 @@ class History:
         self._index += 1
         event = Event(self._index, kind, "t", self.work.job, 0, 0, due_ms=self.work.due_ms, **fields)
         batch = [(None, Request(command=OpenSession(tenant="t", suffix="s")), None, [event])]
-        self.checker.on_apply("n1", self._index, cast(Any, batch), cast(Any, None))
+        self.checker.on_apply("n1", self._index, cast(Any, batch), Machine())
 
     def succeed(self, effects: int = 2) -> None:
         for name in self.work.effects[:effects]:
