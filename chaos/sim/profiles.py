@@ -733,8 +733,11 @@ PROFILES: dict[str, Profile] = {
         replace(
             _JOBS,
             agents=0,
+            busy=True,
             job_count=3,
             workers=3,
+            starts_per_second=200,
+            occurrences=500,
             faults=(("wall_step_all", 20), ("wall_nudge", 10), ("kill", 5), ("snapshot", 10)),
             switch_weight=30,
             group_weight=200,
@@ -742,7 +745,7 @@ PROFILES: dict[str, Profile] = {
         ),
         nodes=(1,),
         swarm=False,
-        seconds=(14, 20),
+        seconds=(10, 14),
     ),
     "jobs-busy": Profile(
         "short runs and hasty operators on a single node, so that the time goes into the state machine and its twin",
