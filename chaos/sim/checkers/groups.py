@@ -243,4 +243,4 @@ class GroupChecker:
                 found = "gone" if row is None else f"{row.state.name.lower()} ({row.reason})"
                 self._violation("group-not-held", host, key, f"is {found}, and nobody has decided about it")
             elif member.payload not in (None, row.payload):
-                self._violation("payload-changed", host, key, f"is held with {row.payload!r}, not {member.payload!r}")
+                self._violation("group-not-held", host, key, f"has the payload {row.payload!r}, not {member.payload!r}")
