@@ -324,14 +324,18 @@ class Operator(Agent):
             command = self._last_keyed = replace(command, key=f"event-{self.name}-{self._triggers}")
         self._note_rejection((yield from self._call(command)))
 
-    def _queue_in_group(self) -> Step:
-        """Send a few triggers to one group. Sometimes deliver an earlier one again."""
-        key = self._pick_job()
+    def _queue_in_group(self, key: JobKey | None = None) -> Step:
+        """Send a few triggers to one group. Sometimes deliver an earlier one again, or retry old work."""
+        if not self._has_groups():
+            return
+        key = key or self._pick_job()
         group = self._world.rng.choice(_GROUPS)
         for _ in range(self._world.between(1, 3)):
             yield from self._trigger(key, group=group)
         if self._last_keyed is not None and self._world.chance(300):
             self._note_rejection((yield from self._call(self._last_keyed)))
+        if self._world.chance(300):
+            yield from self._retry(key)
 
     def _unblock_group(self) -> Step:
         """Retry, resolve or cancel a few held occurrences of groups, in any order."""
@@ -481,6 +485,8 @@ class Operator(Agent):
                 yield from self._trigger((tenant, job), despite_pause=world.chance(700))
             if world.chance(300):
                 yield from self._retry((tenant, job))
+            if world.chance(300):
+                yield from self._queue_in_group((tenant, job))
             yield self._sleep(world.between(0, 2 * SECOND))
             if command.mode is not SwitchMode.KILL and world.chance(500):
                 yield from self._escalate(command)
