@@ -44,6 +44,7 @@ NOT_DRAWN = {
         *.WARNING_PERCENT *.RECOVERY_PERCENT *.long_histories.FULL_PERCENT *.occurrences.REPORT_WAIT_DIVISOR
         *.erasure.EVENTS_PER_ROW *.record_space.EFFECTS_PART *.record_space.*NEW_KEY_* *.bundles._ROW_BYTES
         *.tenants.OVERDRAFT_PART *.effect_space.RESULTS_PART *.effect_space.OTHER_JOBS_PART *.retries.FREE_PART
+        *.trigger_groups.RESERVE_PART
     """,
     "the length of a delay or of a window": """
         *.HELD_RETRY_DELAY_MAX_MS *_RETRY_DELAY_MS *.records.RETAINED_MS *.tenants.QUIET_MS *.budgets.SKEW_MS
@@ -52,6 +53,7 @@ NOT_DRAWN = {
         *.backoff.DELAY_M??_MS *.sweeps.SLICE_MS *.coordinator._RETENTION_TICK_MS *.voter_alerts.*_MS *.SHOWN_MS
         *.backoff.START_SLACK_MS *.jobs.AHEAD_MS *.webhooks.DROPS_SHOWN_MS *.shared_limits.AHEAD_MS *.BEAT_MS
         *.crashes.*_MS *.CRASH_BEAT_MS *.election_alerts.QUIET_MS *.records.SEALING_SLICE_MS *.space_waits.WAIT_MAX_MS
+        *.key_alerts.REPEAT_MS
     """,
     "a bound on what only reads use": "*.election_index.TURNED_AWAY_MAX history_reads.*",
     "a promise on which the retries of the actors rely": "request_retention_ms request_retention_min_ms",
