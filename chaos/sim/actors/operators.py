@@ -325,7 +325,7 @@ class Operator(Agent):
         self._note_rejection((yield from self._call(command)))
 
     def _queue_in_group(self, key: JobKey | None = None) -> Step:
-        """Send a few triggers to one group. Sometimes deliver an earlier one again, or retry old work."""
+        """Send a few triggers to one group. Sometimes deliver an earlier one again, or retry one that is done."""
         if not self._has_groups():
             return
         key = key or self._pick_job()
@@ -334,8 +334,12 @@ class Operator(Agent):
             yield from self._trigger(key, group=group)
         if self._last_keyed is not None and self._world.chance(300):
             self._note_rejection((yield from self._call(self._last_keyed)))
-        if self._world.chance(300):
-            yield from self._retry(key)
+        if self._world.chance(500):
+            found = yield from self._read_state(lambda machine: machine.occurrences(*key, None, 50))
+            passed = [row for row in found or () if row.group == group and row.resumable and not row.held]
+            if passed:
+                which = self._name_occurrence(self._world.rng.choice(passed))
+                self._note_rejection((yield from self._call(RetryOccurrence(**which, repeat_at_most_once=True))))
 
     def _unblock_group(self) -> Step:
         """Retry, resolve or cancel a few held occurrences of groups, in any order."""
