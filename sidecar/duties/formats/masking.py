@@ -17,7 +17,7 @@ from tenure._base.credentials import CALL_KEY, MASK, mask_error
 
 from sidecar.core.extensions.notifications.notifications import Notification
 from sidecar.core.extensions.notifications.webhooks import TEXT_MAX, is_job
-from sidecar.text.frozen.stored import class_of, split_agent_text
+from sidecar.text.frozen.agent_text import class_of, split_agent_text
 from sidecar.text.redacted import HIDDEN
 
 # The slashes may be escaped, as in JSON. An apostrophe ends a URL only where it can close a quotation.

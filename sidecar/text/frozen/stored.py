@@ -22,16 +22,6 @@ _SENTENCES = (
 )
 WITH_AMOUNTS = "|".join(_SENTENCES).replace("$", r"\$[\d,]*\d(\.\d+)?")
 
-# The core stores three kinds of reasons that end with an agent's text.
-_BEFORE_AGENT_TEXT = re.compile(
-    r"it failed \d+ times in a row, the last time with: "  # an automatic pause
-    r"|: held by .*?: "  # a wait for a limit that is on hold
-    r"|^result_not_kept: ",
-    re.DOTALL,
-)
-# Other agents can start an error with anything, so a word counts only if no generated secret looks like it.
-_ERROR_CLASS = re.compile(r"((?:[A-Z]{1,5}[a-z]{2,20}){1,6}|\w{1,50}(?:Error|Exception))(?:: |\Z)")
-
 
 def without_command(error: str) -> str:
     """Remove the suggested CLI commands from a client's error about an effect whose outcome is unknown.
@@ -46,18 +36,6 @@ def without_command(error: str) -> str:
 def without_storage_advice(error: str) -> str:
     """Remove a client's advice about a result that cannot be stored, so that the error ends with its cause."""
     return re.sub(r"\. (The limit is fixed|Return plain data)[^)]*", "", error)
-
-
-def split_agent_text(reason: str) -> tuple[str, str]:
-    """Return the core's own part of a reason, and the agent's text that follows it, if any."""
-    found = _BEFORE_AGENT_TEXT.search(reason)
-    return (reason[: found.end()], reason[found.end() :]) if found else (reason, "")
-
-
-def class_of(error: str) -> str:
-    """Return the class with which a client starts an error, or "" if the text starts otherwise."""
-    found = _ERROR_CLASS.match(error)
-    return found[1] if found else ""
 
 
 def unwrap_doubt(error: str) -> str:

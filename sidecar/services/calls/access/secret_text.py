@@ -9,7 +9,7 @@ from __future__ import annotations
 import os
 import re
 
-from sidecar.text.frozen.stored import split_agent_text
+from sidecar.text.frozen.agent_text import split_agent_text
 from sidecar.text.redacted import HIDDEN
 
 _OPEN, _MIDDLE, _CLOSE = (f"<{os.urandom(12).hex()}>" for _ in range(3))
