@@ -1,7 +1,7 @@
 """The agent of docs/guide/webhooks.md on three voters and three replicas, through seven faults.
 
-Each fault meets a seventh of the tickets, and each ticket has two events. TICKETS=5000 runs the full size, and pytest's
-``-s`` shows the counts.
+Each fault meets a seventh of the tickets, and each ticket has two events. The full size can exceed the time limit of a
+test, so run it with ``TICKETS=5000 pytest -s -o faulthandler_timeout=0 tests/end_to_end/test_webhooks.py``.
 """
 
 from __future__ import annotations
@@ -243,6 +243,9 @@ class Drill:
         await self.finish(tickets)
         assert set(self.settled - settled) == {True, False}, "one email in doubt was sent, and one was not"
 
+    async def has_all_replicas(self):
+        return (await self.operator.get_job(JOB)).workers == len(FORMS)
+
     async def kill_voter(self, tickets, role):
         self.send(tickets, 0)
         async with self.stalled("mail"):
@@ -253,6 +256,7 @@ class Drill:
         await self.wait(lambda: self.services.count(tickets, 1), "two voters accept and run a new event")
         victim.start()
         await victim.ready()
+        await self.wait(self.has_all_replicas, "the replicas reconnect, and can report the outcomes that they know")
         await self.finish(tickets)
 
     async def stop_model(self, tickets):
