@@ -17,6 +17,7 @@ ERRORS_MAX = 2
 STANDARD_LIBRARY = "(standard library)"
 _PYTHON_FRAME = re.compile(r'  File "(?P<path>[^"]+)", line (?P<line>\d+), in (?P<function>.+)')
 _NODE_FRAME = re.compile(r" +at (?:async )?(?:(?P<function>[^(]+) \()?(?P<path>.+):(?P<line>\d+):\d+\)?")
+_CLASS = re.compile(r"(?:[\w<>]+\.)*(\w{1,80})(?:: | \[|\Z)")
 _GROUP_MARGIN = re.compile(r"^ +[|+] ")
 
 
@@ -40,10 +41,12 @@ def summarize_failure(story: story_pb2.Story) -> list[str]:
     return summarize(call.traceback, call.name)
 
 
-def find_place(call: job_pb2.Call) -> str:
-    """Return the user's file and line at which a call has failed, or "" if that is not known."""
-    frames, _ = _read(call.traceback)
-    return next((str(each._replace(function="")) for each in reversed(_select_own(frames, call.name))), "")
+def name_error(call: job_pb2.Call) -> str:
+    """Return a failed call's class of error with the user's file and line, or "" if it has no traceback."""
+    frames, errors = _read(call.traceback)
+    found = _CLASS.match(errors[0]) if frames and errors else None
+    place = [each._replace(function="") for each in _select_own(frames, call.name)][-1:]
+    return " at ".join((found[1], *map(str, place))) if found else ""
 
 
 def summarize(traceback: str, function: str = "") -> list[str]:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from sidecar.text.display import pluralize
 from sidecar.text.shell import Shell
 
-ADVICE = "Fix the cause, then retry all held events, each group in order:"
+ADVICE = "Fix the cause and settle any doubts, then retry all held events, each group in order:"
 
 
 def describe(groups: int, waiting: int) -> str:

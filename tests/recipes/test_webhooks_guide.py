@@ -25,7 +25,7 @@ def test_route_accepts_each_event_once_and_in_order(monkeypatch, tmp_path, capsy
             pause = client.set_switch("pause", "maintenance", job="support")
             assert {post(event) for event in (*events, *events, {**events[1], "text": "changed"})} == {202}
             client.clear_switch(pause.switch_id, "done")
-            wait_until(lambda: [each.state for each in client.occurrences("support")] == ["SUCCEEDED"] * 5)
+            wait_until(lambda: [each.state for each in client.occurrences("support")] == ["succeeded"] * 5)
             client.set_switch("kill", "test", job="support")
             assert post({**events[0], "id": "new"}) == 503
     emails = [line[-1] for line in capsys.readouterr().out.splitlines() if line.startswith("email")]

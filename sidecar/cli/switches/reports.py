@@ -54,7 +54,7 @@ def stopped_work_lines(
     if queued := sum(each.queued for each in responses):
         lines.append(f"  {_count(queued, 'occurrence', 'stays', 'stay')} queued until the switch ends")
     if cancelled := sum(each.cancelled for each in switches):
-        lines.append(f"  {_count(cancelled, 'waiting occurrence', 'was', 'were')} cancelled")
+        lines.append(f"  {_count(cancelled, 'waiting occurrence', 'was', 'were')} cancelled; any with a group is held")
         lines += _retry_lines(target, scope, switches, "to continue that work after the switch has ended")
     elif skipped := sum(each.suppressed for each in switches):
         lines.append(f"  {_count(skipped, 'waiting occurrence', 'was', 'were')} skipped")
@@ -111,7 +111,9 @@ def resumed_work_lines(target: Target, scope: Scope, responses: Sequence[switch_
         lines += _retry_lines(target, scope, switches, f"to run those that are still in the history{when}")
     has_ended_work = suppressed or cancelled or any(each.runs_at_set for each in switches)
     if has_ended_work and any(each.mode == switch_pb2.SWITCH_MODE_KILL for each in switches):
-        lines.append("  any group of triggers waits until its killed events are retried or given up: see 'job held'")
+        lines.append(
+            "  any of them with a group is held, and stops it until retried or given up: see 'tenure job held'"
+        )
     return lines
 
 

@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Any
 
 from sidecar.core.extensions.budgets import unconfirmed
-from sidecar.core.extensions.notifications.notifications import NO_LEADER, Notification
+from sidecar.core.extensions.notifications.notifications import HELD, NO_LEADER, Notification
 from sidecar.core.jobs.reasons import ADVICE
 from sidecar.duties.formats.decisions import decision_lines
 from sidecar.duties.formats.escaping import is_plain, label_command
@@ -88,7 +88,8 @@ def _explain_command(row: Notification) -> str:
     job = shlex.quote(f"{row.tenant}/{row.job if is_plain(row.job) else 'JOB'}")
     end_of_options = "-- " if row.tenant.startswith("-") else ""
     due = zones.iso(row.due_ms, "UTC").replace("+00:00", "Z")
-    return f"tenure explain {end_of_options}{job} {due}"
+    is_about_job = row.what == HELD and not any(_read([row], "diagnosis"))  # Its time is only that of the report.
+    return f"tenure explain {end_of_options}{job}" + ("" if is_about_job else f" {due}")
 
 
 def describe_advice(rows: Iterable[Notification]) -> str:

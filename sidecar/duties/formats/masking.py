@@ -46,15 +46,15 @@ _OTHER_FORMS = [
 
 def without_credentials(row: Notification) -> Notification:
     facts = json.loads(row.facts or b"{}", object_hook=_mask_reason)
-    place = facts.pop("place", "")
+    named_error = facts.pop("named_error", "")
     row = replace(row, facts=json.dumps(facts).encode() if facts else b"")
     if is_job(row.target):
         return replace(row, reason=_mask(row.reason), error=_mask(row.error))
     reason, quoted = split_agent_text(row.reason)
     if quoted:
         reason += class_of(quoted) or HIDDEN
-    error = (class_of(row.error) or "Error") if row.error else class_of(quoted)
-    return replace(row, reason=_mask(reason), error=f"{error} at {place}" if error and place else error)
+    error = (named_error or class_of(row.error) or "Error") if row.error else class_of(quoted)
+    return replace(row, reason=_mask(reason), error=error)
 
 
 def _mask_reason(facts: dict[str, Any]) -> dict[str, Any]:

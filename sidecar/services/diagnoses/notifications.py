@@ -14,7 +14,7 @@ from sidecar.core.jobs.occurrence_rows import ENDED, Occurrence, OccurrenceState
 from sidecar.core.machine import Machine
 from sidecar.services.translate.unconfirmed_costs import Settlement, find_blocking
 from sidecar.story.path_holds import OF_ONE_CALL
-from sidecar.story.tracebacks import find_place
+from sidecar.story.tracebacks import name_error
 from sidecar.text import display
 
 # A story reads all calls of its occurrence, on the leader's thread. A larger message gets no advice.
@@ -33,7 +33,7 @@ def diagnose(
         if occurrence is not None and not row.approval and len(rows) <= STORIES_MAX:
             response = tell(occurrence)
             facts["diagnosis"] = _summarize(response)
-            facts["place"] = find_place(response.story.failed_call)  # It becomes a part of the error.
+            facts["named_error"] = name_error(response.story.failed_call)  # It replaces the error's text.
         if row.what == kinds.NEEDS_REVIEW and any(stopped := machine.count_stopped(row.tenant, row.job)):
             facts["stopped_groups"], facts["waiting_behind_holds"] = stopped
         found = _find_unconfirmed(machine, row, occurrence)

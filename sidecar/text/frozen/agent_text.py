@@ -11,8 +11,8 @@ _BEFORE_AGENT_TEXT = re.compile(
     r"|^result_not_kept: ",
     re.DOTALL,
 )
-# Other agents can start an error with anything, so a word counts only if no generated secret looks like it.
-_ERROR_CLASS = re.compile(r"((?:[A-Z]{1,5}[a-z]{2,20}){1,6}|\w{1,50}(?:Error|Exception))(?:: |\Z)")
+# A handler can start an error with any text, as in ``Permanent(text)``, so only the usual names of classes count.
+_ERROR_CLASS = re.compile(r"(\w{0,50}(?:Error|Exception|Timeout))(?:: |\Z)")
 
 
 def split_agent_text(reason: str) -> tuple[str, str]:

@@ -67,9 +67,7 @@ async def test_killed_events_are_given_up_singly_and_in_bulk(tmp_path: Path) -> 
         await run(cluster, "kill support --reason harm")
         text = await run(cluster, "job held")
         assert "End the kill switch first" in text
-        assert "waits until its killed events are retried or given up" in await run(
-            cluster, "resume support --reason ok"
-        )
+        assert "is held, and stops it until retried or given up" in await run(cluster, "resume support --reason ok")
         assert "5 would be retried" in await run(cluster, "job retry support --state held --dry-run")
 
         killed = machine(cluster).occurrences("other", "support", None, 1)[0]

@@ -5,12 +5,14 @@ import re
 
 import pytest
 from msgspec.structs import replace
+from tenure.v1 import job_pb2
 
 from sidecar.core.extensions.notifications import notifications as kinds
 from sidecar.core.extensions.notifications.notifications import Notification
 from sidecar.core.jobs.reasons import Why
 from sidecar.duties.approval_links import UNTRUSTED
 from sidecar.duties.formats import Sender, render, render_test
+from sidecar.story.tracebacks import name_error
 from tests.support.receivers import CHATS, ROUTING_KEY, PagerDuty, read_slack
 
 SENDER = Sender(1_800_000_000_000, "https://tenure.test/", "prod")
@@ -266,21 +268,39 @@ def test_money_is_rounded_only_in_tenures_own_text():
 
 UNMASKABLE = {
     "ValidationError: 1 error for Settings\n  Input should be a URL [input_value='S3CRET']": "ValidationError",
-    "InvalidHeader: Invalid character in header value: 'S3CRET\\n'": "InvalidHeader",
+    "InvalidHeader: Invalid character in header value: 'S3CRET\\n'": "Error",
     "CalledProcessError: Command '['tool', '-password', 'S3CRET']' returned 1": "CalledProcessError",
     "S3Error: no S3CRET": "S3Error",
     "S3CRET: rejected": "Error",
-    "aS3CRET": "Error",
+    "Secret: a word of the handler, before S3CRET": "Error",
 }
 
 
 @pytest.mark.parametrize("error", UNMASKABLE, ids=UNMASKABLE.values())
-def test_error_leaves_only_as_class_and_place(error):
-    facts = json.dumps({"place": "shop/sync.py:17"}).encode()
-    event = json.loads(render([told(error=error, facts=facts)], SENDER).body)
-    assert event["data"]["error"] == f"{UNMASKABLE[error]} at shop/sync.py:17"
+def test_error_leaves_only_as_its_class(error):
+    event = json.loads(render([told(error=error)], SENDER).body)
+    assert event["data"]["error"] == UNMASKABLE[error]
     assert "tenure explain t/nightly_sync" in event["text"]
-    assert "place" not in event["data"]
+
+
+@pytest.mark.parametrize(
+    ("traceback", "named"),
+    [
+        ('  File "/app/shop/sync.py", line 17, in pay\ntenure.Permanent: S3CRET', "Permanent at shop/sync.py:17"),
+        ("Refused: S3CRET\n    at pay (/app/shop/sync.js:17:3)", "Refused at shop/sync.js:17"),
+        ("S3CRET: no traceback", "Error"),
+    ],
+)
+def test_traceback_gives_the_class_and_the_place(traceback, named):
+    facts = json.dumps({"named_error": name_error(job_pb2.Call(traceback=traceback))}).encode()
+    data = json.loads(render([told(error="S3CRET", facts=facts)], SENDER).body)["data"]
+    assert (data["error"], "named_error" in data) == (named, False)
+
+
+def test_details_of_a_paused_job_name_no_time():
+    reason = "paused: it failed 3 times in a row, the last time with: KeyError: 'S3CRET'"
+    event = json.loads(render([told(what=kinds.HELD, reason=reason, error="")], SENDER).body)
+    assert event["text"].endswith("Details: tenure explain t/nightly_sync")
 
 
 @pytest.mark.parametrize("receiver", RECEIVERS)
