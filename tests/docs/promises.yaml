@@ -499,6 +499,14 @@ docs/start/guarantees.md:
       - tests/chaos/emails/test_scenario.py::test_every_customer_gets_exactly_one_email
 
   - quotes:
+      - "The triggers of a group start in order, and nothing overtakes one in silence"
+    reading: Through crashes, an outage, a kill and a restore, no event of a ticket starts before an undecided earlier one.
+    tests:
+      - tests/end_to_end/test_webhooks.py::test_each_event_runs_once_and_in_order
+      - tests/core/jobs/test_trigger_groups.py::test_no_start_overtakes_and_no_group_stalls
+      - tests/core/jobs/test_trigger_groups.py::test_restore_holds_all_and_retries_keep_the_order
+
+  - quotes:
       - "Accepted work waits for space"
     reading: A full store uses no attempt and repeats no email, and work that can never fit is held.
     tests:

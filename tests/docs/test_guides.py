@@ -71,3 +71,12 @@ def test_notification_targets_are_valid_job_keys():
     reader = job_files.Reader("jobs.yaml", "default")
     reader.read(f"jobs:\n-\n{textwrap.indent(keys, '  ')}".encode())
     assert not reader.problems
+
+
+async def test_webhook_call_accepts_a_redelivery():
+    with testing.cluster():
+        async with tenure.connect() as agent:
+            await agent.apply_job("support", owner="a", runbook_url="https://a.example")
+            for _ in range(2):
+                await execute(block("guide/webhooks.md", "{number}"), agent=agent, event={"id": "e1"}, number=7)
+            assert [each.group for each in await agent.occurrences("support")] == ["ticket-7"]

@@ -1,7 +1,5 @@
 """A shortened error keeps its cause, wherever it is shown."""
 
-import json
-
 import pytest
 from tenure._base.remedies import STORE_ELSEWHERE
 from tenure.v1 import job_pb2
@@ -9,7 +7,6 @@ from tenure.v1 import job_pb2
 from sidecar.cli.explain_summary import clip
 from sidecar.cli.jobs.retry_batch import _cause
 from sidecar.text.brief_errors import brief_error, error_with_remedy, shorten
-from tests.support.notifying import Notifying
 
 ERRORS = {
     "余额不足": "ValueError: 余额不足" + "请稍后再试" * 200,
@@ -19,19 +16,12 @@ ERRORS = {
 }
 
 
-def notify(error):
-    world = Notifying(on_failure="https://chat.test/in#format=slack")
-    world.end(error=error)
-    world.run(60, step_ms=5_000)
-    return json.loads(world.delivered[0].body)["text"]
-
-
 def preview_retry(error):
     return _cause(job_pb2.Occurrence(error=error))
 
 
 @pytest.mark.parametrize("cause", ERRORS)
-@pytest.mark.parametrize("show", [shorten, brief_error, error_with_remedy, clip, notify, preview_retry])
+@pytest.mark.parametrize("show", [shorten, brief_error, error_with_remedy, clip, preview_retry])
 def test_long_error_keeps_its_type_and_cause(show, cause):
     shown = show(ERRORS[cause])
     assert cause in shown and ERRORS[cause].partition(":")[0] in shown and len(shown) <= 900

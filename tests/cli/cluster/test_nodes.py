@@ -66,7 +66,7 @@ def test_lost_majority_points_at_the_missing_nodes(monkeypatch, capsys, tmp_path
 def test_draining_voter_needs_no_attention(monkeypatch, capsys, tmp_path):
     nodes = [{"node_id": "n1", **UP}, {"node_id": "n2", "not_ready_reason": DRAINING, **UP}]
     now = overview_pb2.GetOverviewResponse(status={"node_id": "n1", "ready": True}, nodes=nodes)
-    assert not list_attention([], 0, now.nodes, [], 0, [], {})
+    assert not list_attention([], 0, now.nodes, [], 0, [], {}, 0)
     monkeypatch.setattr(calls, "send", AsyncMock(return_value=now))
     assert run(["status", "--all", "--address", f"unix:{tmp_path}/s"]) == 0
     assert "Nothing needs attention" in capsys.readouterr().out

@@ -77,7 +77,7 @@ async def test_hold_outlasts_its_job_but_not_its_resolution(cluster: Cluster) ->
 def test_nodes_budgets_and_approvals_are_counted() -> None:
     nodes = [overview_pb2.NodeSummary(node_id="n1", connected=True), overview_pb2.NodeSummary(node_id="n2")]
     budgets = [("t", "spent")]
-    assert [(each.text, *each.names) for each in list_attention([], 0, nodes, budgets, 2, [], {})] == [
+    assert [(each.text, *each.names) for each in list_attention([], 0, nodes, budgets, 2, [], {}, 0)] == [
         ("1 node unavailable", "n2"),
         ("1 budget exhausted", "t/spent"),
         ("2 approvals pending",),

@@ -62,10 +62,10 @@ GUARDED = {
         OpenApprovalLink: link
         RedeemApprovalLink: link decision
     """,
-    "Only an operator sets these options, or gives a protected job another payload (protection.py).": """
+    "Only an operator sets these options, or gives a protected job another payload or a group (protection.py).": """
         JobSpec: protected free
-        TriggerJob: payload
-        TriggerJobOnce: payload
+        TriggerJob: payload group
+        TriggerJobOnce: payload group
     """,
     "An agent may define and delete its tenant's jobs, unless they are protected (protection.py, jobs.py).": """
         DeleteJob: name
@@ -111,7 +111,7 @@ UNRESTRICTED = {
         ListJobRevisions: name
         PreviewJob: name schedule count from_wall_ms definition
         ListOccurrences: job state held_only job_prefix ended_since_wall_ms doubt trigger_key newest_first
-            omit_plain_successes
+            omit_plain_successes group
         DoubtKind: function cause call_hold
         ExplainOccurrence: job due_wall_ms
         GetStory: job due_wall_ms sequence
@@ -168,7 +168,7 @@ UNRESTRICTED = {
             has_result notice keyed
         CompleteRun: run_id token result result_type not_kept spent in_doubt calls
         FailRun: run_id token error retryable retry_after_ms worker_stopped not_now spent needed nothing_done in_doubt
-            delay_source actions replayed_errors handed_over provider_failed
+            delay_source actions replayed_errors handed_over provider_failed stops_group
         Action: key function arguments effect job_scope
         AcknowledgeInterrupt: run_id token detail spent in_doubt
         ExtendShare: run_id token spent needed wanted in_doubt share_version in_use

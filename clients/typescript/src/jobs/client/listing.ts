@@ -32,7 +32,7 @@ export interface Occurrence {
   readonly count: number;
   /** True if the occurrence is held for review: its outcome is unknown, or it stops its group. */
   readonly held: boolean;
-  /** The trigger's group, or "" if it has none. */
+  /** The trigger's group, if it has one. */
   readonly group?: string;
   readonly cost: { usd: number; tokens: number };
   readonly approvalId: string;
@@ -117,7 +117,7 @@ export function toOccurrence(message: pb.Occurrence): Occurrence {
     retries,
     waitsForBudget: message.waitsForBudget ?? false,
     lostSteps: message.lostSteps,
-    group: message.group,
+    ...(message.group && { group: message.group }), // An empty one would change the digests of stored calls.
     repeated: false,
     ref: `${job}@${message.dueWallMs}.${message.sequence}`,
     due: new Date(Number(message.dueWallMs)),

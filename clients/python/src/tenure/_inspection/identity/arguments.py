@@ -159,7 +159,10 @@ def fields_of(value: object) -> dict[str, object] | None:
         return None
     if _is_dataclass(cls):
         check_loadable(value, _list_field_names(cls))
-        return {name: getattr(value, name) for name in _list_field_names(cls)}
+        fields = {name: getattr(value, name) for name in _list_field_names(cls)}
+        if cls.__module__ == "tenure._api.jobs.options" and fields.get("group") == "":
+            del fields["group"]  # The digests of release 0.10.0 lack it.
+        return fields
     names = getattr(cls, "model_fields", None)
     if not isinstance(names, dict):
         return None
