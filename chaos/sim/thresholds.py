@@ -124,6 +124,7 @@ CONSTANTS = {
     "jobs.tombstones.REASON_CHARACTERS_MAX": 10,
     "jobs.trimmed.AGE_MAX_MS": 5_000,
     "jobs.trimmed.BYTES_MAX": 10_000,
+    "kernel.deadlines._REBUILT_MAX": 2,
     "kernel.deadlines._SLACK": 4,
     "kernel.event_history._TRIM_EVENTS": 20,
     "kernel.field_bounds.CANCELLED_WAITS_MAX": 5,

@@ -86,6 +86,10 @@ async def list_(
     effect_headings = ("job", "effect") if has_effects else ()
     headings = ("key", "state", "attempt", "owner", *effect_headings, "payload", "error")
     calls.print_list(target, records, headings, rows, empty=empty, extra=("error",), optional=["payload"])
+    if records and state is State.UNKNOWN and not target.json:
+        name = display.pasteable(records[0].key)
+        flags = f" --tenant {display.quote(records[0].tenant)}{target.connection_flags}"
+        output.lines(["", "To see how to settle the first:", f"tenure dedup get {name}{flags}"])
 
 
 def _record_row(record: dedup_pb2.Record, *, everywhere: bool, effects: bool) -> list[object]:

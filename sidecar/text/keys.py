@@ -4,10 +4,7 @@ from __future__ import annotations
 
 from sidecar.text.shell import Shell
 
-ADVICE = (
-    "Check whether the work of each key has happened, and settle it as 'tenure dedup get KEY' shows. "
-    "Until then, its calls are rejected."
-)
+ADVICE = "Check whether the work of each key has happened, and settle it. Until then, its calls are rejected."
 
 
 def list_command(shell: Shell, tenant: str) -> str:

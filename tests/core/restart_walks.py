@@ -113,7 +113,7 @@ class Walk:
 
     def trigger(self, tenant, name):
         for _ in range(self.pick(1, 4)):
-            group = ("", "", "a", "b")[self.machine.revision % 4] if self.machine.level >= 11 else ""
+            group = ("", "", "", "a", "b")[self.machine.revision % 5] if self.machine.level >= 11 else ""
             options = {"payload": b"x", "despite_pause": self.pick(True, False), "group": group}
             self.do(c.TriggerJob(tenant=tenant, name=name, **options, **WHO))
 

@@ -61,7 +61,7 @@ from sidecar.core.jobs.specification import JobSpec
 from sidecar.core.jobs.step_space import Need
 from sidecar.core.jobs.steps import STEPS, Steps, StoredStep
 from sidecar.core.jobs.sweeps import FIRST_ATTEMPTS, SLICE_MS, SWEEPS, WAITING_GROUPS, Backlog, Group, Sweep
-from sidecar.core.jobs.trigger_groups import GroupQueues
+from sidecar.core.jobs.trigger_groups import NO_GROUPS, GroupQueues
 from sidecar.core.jobs.trimmed import Trimmed
 from sidecar.core.jobs.waits import Wait, Waiter
 from sidecar.core.kernel.agenda import Rank
@@ -114,7 +114,7 @@ class JobIndex:
         self.special: dict[tuple[int, int], None] = {}  # without the rows that a sweep is to end
         self.losing: list[tuple[int, int, int]] = []  # see ``_losing_entry``; sorted
         self.backlog = Backlog(sweeps)
-        self.groups = GroupQueues()
+        self.groups = NO_GROUPS
         self.over_budget: list[tuple[int, int]] = []  # like ``order``, for the rows that ``_speaks_for_queue``
         self.running = 0
         self.ready: dict[Lane, list[Position]] = {}
@@ -556,8 +556,6 @@ class OccurrenceTable(Part, ABC):
         self.table[key] = row
         self._add_to_indexes(index, key, row)
         self.changed[index.key] = None
-        if row.group in index.groups.queues and row.group not in index.groups.active:
-            self.idle_groups[index.key, row.group] = None
 
         # Keep the effects and steps for as long as a later attempt may need them.
         could_continue = before is not None and before.can_continue
@@ -595,16 +593,31 @@ class OccurrenceTable(Part, ABC):
 
     def _add_to_indexes(self, index: JobIndex, key: OccurrenceKey, row: Occurrence) -> None:
         self._bytes.add(row.tenant, data_size_of(row))
-        if row.group and (row.held or row.state in UNFINISHED):
-            index.groups.add(row)
-        if _is_undone_by_restore(row):
-            self._undone_by_restore[key] = None
+        if row.group or row.held or row.nothing_since_backup:
+            self._add_to_rare_indexes(index, key, row)
         if row.state in UNFINISHED:
             self._add_unfinished(index, key, row)
         elif row.held:
             self._add_held(index, row)
         else:
             self._add_to_history(index, key, row)
+
+    def _add_to_rare_indexes(self, index: JobIndex, key: OccurrenceKey, row: Occurrence) -> None:
+        if row.nothing_since_backup or (row.held and row.reason == Why.IN_DOUBT):
+            self._undone_by_restore[key] = None
+        if row.group and (row.held or row.state in UNFINISHED):
+            if index.groups is NO_GROUPS:
+                index.groups = GroupQueues()
+            index.groups.add(row)
+            self._bytes.add(row.tenant, len(row.group))
+        if row.group in index.groups.queues and row.group not in index.groups.active:
+            self.idle_groups[index.key, row.group] = None
+
+    def _remove_from_rare_indexes(self, index: JobIndex, key: OccurrenceKey, row: Occurrence) -> None:
+        self._undone_by_restore.pop(key, None)
+        if row.group and (row.held or row.state in UNFINISHED):
+            index.groups.remove(row)
+            self._bytes.add(row.tenant, -len(row.group))
 
     def _add_held(self, index: JobIndex, row: Occurrence) -> None:
         if not index.held:
@@ -634,7 +647,7 @@ class OccurrenceTable(Part, ABC):
         """Index and count an unfinished row, arm its deadlines, and queue it if it is ready to start."""
         position = (row.due_ms, row.sequence)
         self.open[index.key] = None
-        if _is_special(row) and not self.is_ending(row):
+        if _is_special(row) and not (self.sweeps and self.is_ending(row)):
             index.special[position] = None
         if row.disturbed and (losing := _losing_entry(row)):
             insort(index.losing, losing)
@@ -657,10 +670,8 @@ class OccurrenceTable(Part, ABC):
 
     def _remove_from_indexes(self, index: JobIndex, key: OccurrenceKey, row: Occurrence) -> None:
         self._bytes.add(row.tenant, -data_size_of(row))
-        if row.group and (row.held or row.state in UNFINISHED):
-            index.groups.remove(row)
-        if _is_undone_by_restore(row):
-            del self._undone_by_restore[key]
+        if row.group or row.held or row.nothing_since_backup:
+            self._remove_from_rare_indexes(index, key, row)
         if row.state in UNFINISHED:
             self._remove_unfinished(index, key, row)
         elif row.held:
@@ -1011,10 +1022,6 @@ def _is_special(row: Occurrence) -> bool:
     return was_held_back or row.canary or row.one_shot or row.is_follow_up
 
 
-def _is_undone_by_restore(row: Occurrence) -> bool:
-    return row.nothing_since_backup or (row.held and row.reason == Why.IN_DOUBT)
-
-
 def _speaks_for_queue(row: Occurrence) -> bool:
     """Return whether a row that waits for a budget needs only the job's estimate, as the queued rows will."""
     return row.state is OccurrenceState.PENDING and not row.needed
@@ -1033,5 +1040,4 @@ def _droppable_bytes(row: Occurrence) -> int:
 
 def data_size_of(row: Occurrence) -> int:
     """Return the number of bytes that the row counts against ``job_bytes_max``."""
-    payload = row.payload or row.kept_payload or b""
-    return len(row.checkpoint) + len(row.result) + len(row.error) + len(payload) + len(row.group)
+    return len(row.checkpoint) + len(row.result) + len(row.error) + len(row.payload or row.kept_payload or b"")

@@ -596,8 +596,8 @@ class Occurrences(OccurrenceTable):
             jitter_ms = jitter(spec, job.tenant, job.name, due_ms, sequence)
             ready_ms = now_ms + max(0, jitter_ms - late_ms)
             start_by_ms = now_ms + max(0, spec.starting_deadline_ms - late_ms)
-        # This matters only without ACCEPTED_WORK. With it, the last line gives every trigger this deadline.
-        if self._is_payload_trigger(origin, payload):
+        elif self._is_payload_trigger(origin, payload):
+            # This matters only without ACCEPTED_WORK. With it, the last line gives every trigger this deadline.
             start_by_ms = now_ms + STARTING_DEADLINE_MAX_MS
 
         row = Occurrence(
@@ -693,7 +693,7 @@ class Occurrences(OccurrenceTable):
         """Return the reason why the overlap policy skips the new occurrence, or "" if the occurrence may be queued."""
         spec = job.spec
         index = self.by_job.get((job.tenant, job.name))
-        if index is None or row.group:
+        if index is None or row.group or index.key not in self.open:
             return ""
         # During a pause the waiting occurrences cannot start, so only runs overlap with a trigger that overrides it.
         kinds = (Group.RUNNING,) if row.despite_pause else (Group.RUNNING, *IN_LINE)
@@ -1434,13 +1434,13 @@ class Occurrences(OccurrenceTable):
         An occurrence that waits for a retry keeps its slot, unless it has a group.
         """
         job = self._jobs.table.get(index.key)
-        if job is None or self.find_budget_waiter(index, row) is not None:
+        if job is None or (index.over_budget and self.find_budget_waiter(index, row)):
             return False
         retrying = row.state is OccurrenceState.RETRYING
         if job.spec.overlap is Overlap.ALLOW:
             free = job.spec.concurrent_max - index.running
         else:
-            free = 1 if row.group else 1 - len(index.backlog.unordered(Group.RUNNING))
+            free = 1 if row.group or (Group.RUNNING, False) not in index.backlog.groups else 0
         if free <= 0:
             return False
         # A pause has already skipped or set aside the job's pending occurrences, except those that were triggered with
@@ -1453,7 +1453,7 @@ class Occurrences(OccurrenceTable):
             return True
         if index.backlog.sweeps and index.backlog.is_releasing():
             return False
-        return len(index.backlog.unordered(Group.RETRYING)) < free
+        return len(index.backlog.groups.get((Group.RETRYING, False), ())) < free
 
     def find_budget_waiter(self, index: JobIndex, row: Occurrence) -> Occurrence | None:
         """Return the occurrence whose wait for a budget keeps this one from trying."""

@@ -94,5 +94,8 @@ class GroupQueues:
             self.rows_in_stopped += change * len(self.queues[group])
 
 
+NO_GROUPS = GroupQueues()  # It stays empty, and saves each job without groups its own.
+
+
 def _is_active(row: Occurrence) -> bool:
     return row.state in UNFINISHED and not row.behind

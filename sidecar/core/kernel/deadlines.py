@@ -13,6 +13,7 @@ Key = TypeVar("Key", bound=tuple[object, ...])
 # It is small, because each tenant has heaps that are read only once its store is full.
 _SLACK = 64
 _MOVES = 8
+_REBUILT_MAX = 1_000
 
 
 class Deadlines(Generic[Key]):
@@ -44,10 +45,11 @@ class Deadlines(Generic[Key]):
         if valid is None or at_ms < valid[0]:
             entry = self._armed[key] = (at_ms, key)
             heapq.heappush(self._heap, entry)
-            self._compact()
+            if self._older or len(self._heap) > 2 * len(self._armed) + _SLACK:
+                self._compact()
 
     def disarm(self, key: Key) -> None:
-        if self._armed.pop(key, None):
+        if self._armed.pop(key, None) and self._older:
             self._compact()
 
     def pop(self, now_ms: int) -> Key | None:
@@ -96,12 +98,14 @@ class Deadlines(Generic[Key]):
         return bool(self._older) or (bool(self._heap) and self._heap[0][0] <= now_ms)
 
     def _compact(self) -> None:
-        """Drop a few stale entries, once they far outnumber the valid ones. Dropping all could stall an apply."""
+        """Drop the stale entries. A large heap loses a few at a time, because rebuilding it would stall an apply."""
         if self._older:
             for entry in self._older[-_MOVES:]:  # A heap without its last entries is still a heap.
                 if self._armed.get(entry[1]) is entry:
                     heapq.heappush(self._heap, entry)
             del self._older[-_MOVES:]
-        elif len(self._heap) > 2 * len(self._armed) + _SLACK:
+        elif len(self._armed) > _REBUILT_MAX:
             self._older = self._heap
             self._heap = []
+        else:
+            self._heap = sorted(self._armed.values())

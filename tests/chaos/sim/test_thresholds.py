@@ -44,7 +44,7 @@ NOT_DRAWN = {
         *.WARNING_PERCENT *.RECOVERY_PERCENT *.long_histories.FULL_PERCENT *.occurrences.REPORT_WAIT_DIVISOR
         *.erasure.EVENTS_PER_ROW *.record_space.EFFECTS_PART *.record_space.*NEW_KEY_* *.bundles._ROW_BYTES
         *.tenants.OVERDRAFT_PART *.effect_space.RESULTS_PART *.effect_space.OTHER_JOBS_PART *.retries.FREE_PART
-        *.trigger_groups.RESERVE_PART
+        *.trigger_groups.RESERVE_PART *.sweeps.ORDERED_WEIGHT *.deadlines._MOVES
     """,
     "the length of a delay or of a window": """
         *.HELD_RETRY_DELAY_MAX_MS *_RETRY_DELAY_MS *.records.RETAINED_MS *.tenants.QUIET_MS *.budgets.SKEW_MS

@@ -81,7 +81,8 @@ def test_frequent_renewals_do_not_grow_the_heap() -> None:
     assert len(due.deadlines._heap) == 100
 
 
-def test_order_holds_while_stale_entries_are_dropped() -> None:
+def test_order_holds_while_stale_entries_are_dropped(monkeypatch) -> None:
+    monkeypatch.setattr("sidecar.core.kernel.deadlines._REBUILT_MAX", 10)
     dice = random.Random(1)
     due = Due()
     compacting = 0

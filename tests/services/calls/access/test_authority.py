@@ -155,6 +155,8 @@ async def test_operator_only_request_is_rejected_for_agents(agents, operator, ru
     await check_rejected(agents, "NOT_ALLOWED", method, **fields)
     if method == "SettleRun":  # the operator gets past admission, to a run that does not exist
         assert (await refused(call(operator, method, **fields | {"session_id": ""}))).reason == "RUN_NOT_FOUND"
+    elif rule == "DeleteJob: erase":
+        assert (await refused(call(operator, method, **fields))).reason == "JOB_NOT_FOUND"
     else:
         await call(operator, method, **fields)
 

@@ -43,7 +43,7 @@ async def test_viewers_logs_and_webhooks_cannot_confirm_a_guess(caplog):
         key, unrecorded = (f"{run.idempotency_key}-{name}-{DIGEST}" for name in ("login", "other"))
         await put_in_doubt(stubs, key, run.session_id)
         await agent.do(3, **fail(run, error=f"{key} is in doubt, and {unrecorded} was rejected"))
-        await eventually(lambda: "was rejected" in str(fleet.server.requests))
+        await eventually(lambda: "tenure explain" in str(fleet.server.requests))
         listed = await list_records(stubs, fleet.as_viewer, tenant="default")
         where = {"tenant": "default", "job": "j", "due_wall_ms": run.due_wall_ms, "sequence": run.sequence}
         stories = story_pb2_grpc.StoryServiceStub(stubs.channel)
@@ -62,8 +62,10 @@ async def test_viewers_logs_and_webhooks_cannot_confirm_a_guess(caplog):
         watch.cancel()
 
         logged = [getattr(each, "facts", None) for each in caplog.records]
-        for text in map(str, (listed, story, changes, events, logged, fleet.server.requests)):
-            assert listed.records[0].key in text
+        assert "-login-" not in str(fleet.server.requests)
+        for each in (listed, story, changes, events, logged, fleet.server.requests):
+            text = str(each)
+            assert listed.records[0].key in text or each is fleet.server.requests
             assert DIGEST not in text and hide_key(key, salt="") not in text
 
         for guess in (key, unrecorded):
