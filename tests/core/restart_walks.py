@@ -40,6 +40,8 @@ def walk(seed: int, level: int = LEVEL) -> None:
 
 
 class Walk:
+    groups = ("", "", "a", "b")
+
     def __init__(self, seed: int) -> None:
         self.chance = random.Random(seed)
         limits = {"starts_per_second_max": self.pick(1, 10, 1_000), "occurrences_max": self.pick(20, 1_000, 1_000)}
@@ -113,7 +115,7 @@ class Walk:
 
     def trigger(self, tenant, name):
         for _ in range(self.pick(1, 4)):
-            group = ("", "", "", "a", "b")[self.machine.revision % 5] if self.machine.level >= 11 else ""
+            group = self.groups[self.machine.revision % len(self.groups)] if self.machine.level >= 11 else ""
             options = {"payload": b"x", "despite_pause": self.pick(True, False), "group": group}
             self.do(c.TriggerJob(tenant=tenant, name=name, **options, **WHO))
 

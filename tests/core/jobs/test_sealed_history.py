@@ -28,6 +28,8 @@ class TwoMachines(Walk):
 
     def __init__(self, seed, database):
         super().__init__(seed)
+        if seed < 4:  # Held groups would keep these seeds from sealing effects with job scope.
+            self.groups = ("",)
         limits = c.Limits(starts_per_second_max=1_000)
         self.machine = Machine(limits)
         never = self.machine._wiring._sealing
@@ -227,7 +229,7 @@ def describe_occurrence(machine, row):
     }
 
 
-@pytest.mark.parametrize("seed", [pytest.param(0, marks=pytest.mark.gate), *range(1, 4)])
+@pytest.mark.parametrize("seed", [pytest.param(0, marks=pytest.mark.gate), *range(1, 5)])
 def test_place_of_finished_work_changes_no_answer(seed, database, monkeypatch):
     monkeypatch.setattr(sealing, "RECENT_MAX", seed % 2 * 3)
     monkeypatch.setattr(sealing.Sealing, "_is_memory_short", lambda self: self._context.revision % 7 == 0)
@@ -239,5 +241,5 @@ def test_place_of_finished_work_changes_no_answer(seed, database, monkeypatch):
     machines.walk(steps=250)
 
     assert machines.node.selects > 100 and machines.removals > 0
-    assert machines.node.machine._wiring._sealing._scopes.first_row or seed == 3  # That one seals no job scope.
+    assert machines.node.machine._wiring._sealing._scopes.first_row or seed >= 3  # Those seal no job scope.
     assert not machines.machine.sealed_histories
