@@ -55,7 +55,7 @@ export function storeResult<T>(value: T, kind: "step" | "effect", { instances = 
 }
 
 /** Writes a response in the form that the Python client uses. The headers are JSON text, which needs no tags. */
-export function writeResponse(status: number, body?: Buffer, headers?: string[][]): Buffer {
+function writeResponse(status: number, body?: Buffer, headers?: string[][]): Buffer {
   const state = { status_code: status, content: toTaggedNode(body) ?? null, headers: JSON.stringify(headers) };
   return Buffer.from(PREFIX + JSON.stringify([[RESPONSE_CLASS], ["instance", 0, "object", ["list"], state]]));
 }
@@ -256,4 +256,44 @@ function toResponse({ status_code, content, headers = "[]" }: Record<string, unk
   if (isUint8Array(content)) return new Response(content, init);
   const missing = new Error("the body of this response was not stored. Let the effect return the data that you need");
   return new Response(new ReadableStream({ start: (body) => body.error(missing) }), { status });
+}
+
+/** A `Response` does not show whether its body is a stream, so one that takes longer to read counts as a stream. */
+const READ_MS = 1_000;
+
+/** Returns whether the program has built this response itself. One from `fetch` has another type. */
+export const isRouteResponse = (value: unknown): value is Response => isResponse(value) && value.type === "default";
+
+/** Stores a web route's response whole, so that a duplicate gets the same. */
+export async function storeRouteResponse<T extends Response>(value: T): Promise<Stored<T>> {
+  try {
+    const bytes = writeResponse(value.status, await readBody(value.clone()), [...value.headers]);
+    if (bytes.length > VALUE_BYTES_MAX)
+      throw new Error(`it has ${bytes.length} bytes, and the limit is ${VALUE_BYTES_MAX}`);
+    return { value, bytes };
+  } catch (error) {
+    return { value, whyNot: error instanceof Error ? error.message : "reading it failed" };
+  }
+}
+
+async function readBody({ body }: Response): Promise<Buffer> {
+  const chunks: Uint8Array[] = [];
+  let size = 0;
+  const write = (chunk: Uint8Array): void => {
+    size += chunk.length;
+    if (size > VALUE_BYTES_MAX) throw new RangeError();
+    chunks.push(chunk);
+  };
+  const timeout = new AbortController();
+  const timer = setTimeout(() => timeout.abort(), READ_MS);
+  try {
+    // Cancelling a clone settles only when the original has ended too, so nothing may wait for that.
+    await body?.pipeTo(new WritableStream({ write }), { signal: timeout.signal, preventCancel: true });
+  } catch {
+    body?.cancel().catch(() => {});
+    throw new Error("the response is a stream, or too large. Return a short body, or a redirect to it");
+  } finally {
+    clearTimeout(timer);
+  }
+  return Buffer.concat(chunks);
 }

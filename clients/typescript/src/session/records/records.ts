@@ -1,7 +1,6 @@
 /** One attempt at an idempotency key: doing its work, recording the outcome, or replaying an earlier outcome. */
 
-import { isResponse, readResult, storeResult } from "../../base/codec/results.js";
-import { isRouteResponse, storeRouteResponse } from "../../base/codec/route-responses.js";
+import { isResponse, isRouteResponse, readResult, storeResult, storeRouteResponse } from "../../base/codec/results.js";
 import { maskError } from "../../base/codec/secrets.js";
 import { ERROR_BYTES_MAX, errorText, quoted, shorten } from "../../base/descriptions.js";
 import {
