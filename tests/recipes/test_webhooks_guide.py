@@ -12,7 +12,7 @@ def test_route_accepts_each_event_once_and_in_order(monkeypatch, tmp_path, capsy
 
     monkeypatch.chdir(tmp_path)
     imports = "import logging\nfrom fastapi import FastAPI, Response\n"
-    source = imports + block("guide/webhooks.md", "def support") + block("guide/webhooks.md", "def receive")
+    source = "\n".join((imports, block("guide/webhooks.md", "def support"), block("guide/webhooks.md", "def receive")))
     events = [{"id": f"e{number}", "ticket": 7, "text": str(number)} for number in range(5)]
     with testing.sidecar() as sidecar:
         monkeypatch.setenv("TENURE_ADDRESS", sidecar.address)
