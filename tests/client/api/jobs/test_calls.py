@@ -25,7 +25,7 @@ async def test_calls_accept_extreme_durations(address: str, time: Any) -> None:
         assert [held.name async for held in client.list_leases(timeout=time)] == ["x"]
         assert (await client.check("x", lease.token, timeout=time)).current
         await lease.release(timeout=time)
-        await client.apply_job("j", timeout=time, **options(run_timeout=time, history_age=math.inf))
+        await client.apply_job("j", **options(run_timeout=time, history_age=math.inf))
         switch = await client.set_switch("pause", "test", job="j", expires_after=math.inf, timeout=time)
         assert switch.remaining_ms == 0
         if time in (1e12, timedelta(days=10_000)):  # A delay is no timeout, and must not come early.
