@@ -1,4 +1,4 @@
-"""What an operator sees of stopped groups of triggers, and how the printed commands continue them."""
+"""The CLI reports stopped groups of triggers, and its printed commands continue them."""
 
 from __future__ import annotations
 
@@ -95,12 +95,12 @@ async def test_notification_counts_the_groups(tmp_path: Path) -> None:
             what=NEEDS_REVIEW,
             **about,
         )
-        [told] = diagnose(machine(cluster), StoryReader(cluster[0].runtime).tell, [sent])
-        assert json.loads(told.facts)["diagnosis"]["advice"].startswith("Fix the cause, then retry.")
-        line = remedy_lines([told], str, "`")[0]
-        assert "1 stopped group with 2 events" in line
-        assert RETRY in line
-        assert b"secret" not in told.facts
+        [diagnosed] = diagnose(machine(cluster), StoryReader(cluster[0].runtime).tell, [sent])
+        assert json.loads(diagnosed.facts)["diagnosis"]["advice"].startswith("Fix the cause, then retry.")
+        remedy = remedy_lines([diagnosed], str, "`")[0]
+        assert "1 stopped group with 2 events" in remedy
+        assert RETRY in remedy
+        assert b"secret" not in diagnosed.facts
 
 
 async def test_overview_counts_the_holds_that_it_does_not_sort(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -1,4 +1,4 @@
-"""What counts as a route's response, and what a stored one can make the client do."""
+"""The client recognizes a route's response, and a stored one can make it call only known builders."""
 
 import json
 import sys
